@@ -33,7 +33,8 @@ const COMPOSE_FILE: &str = "xtask/package/compose.yaml";
 /// Two sets of chart values that together take both branches of every condition in the manifests.
 const CHART_VALUES: [&str; 2] = [
     "image=gramme:test",
-    "image=gramme:test,tls.secretName=tls,storage.class=fast,settings.GRAMME_LOG_LEVEL=debug,backup.location=s3://b/p",
+    "image=gramme:test,tls.secretName=tls,storage.class=fast,settings.GRAMME_LOG_LEVEL=debug,backup.location=s3://b/p,\
+     backup.create=true,backup.serviceAccountName=backup",
 ];
 /// The oldest Kubernetes version that the chart supports, and the newest that the validator has a schema for.
 const KUBERNETES_VERSIONS: [&str; 2] = ["1.30", "1.37"];

@@ -281,7 +281,7 @@ impl Operator<'_> {
         let (http, location) = (self.cluster.http(0), self.directory.join("backup"));
         let paths = || (0..ARCHIVE_KEYS).map(|key| format!("/buckets/archive/keys/{key}"));
         paths().try_for_each(|path| http.put(&path, &[], path.as_bytes())?.assert_status(204).map(drop))?;
-        self.wait_with(&format!("backup {}", text(&location)))?;
+        self.wait_with(&format!("backup {} --create", text(&location)))?;
         paths().try_for_each(|path| http.send("DELETE", &path, &[], b"")?.assert_status(204).map(drop))?;
         self.wait_with(&format!("restore {} --bucket archive", text(&location)))?;
         paths().try_for_each(|path| http.get(&path)?.assert_body(path.as_bytes()).map(drop))?;

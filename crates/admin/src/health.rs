@@ -29,7 +29,7 @@ pub const NOT_READY_PREFIX: &str = "do not stop a node yet: ";
 pub const WAIT_HINT: &str = ". Run `gramme status --wait` to wait until it is safe.";
 
 const RESCUE_MODE_MESSAGE: &str = "this node is running in rescue mode, only so that its data can be backed up. Run `gramme backup saved \
-     --partial --config FILE` on this machine, stop the node, and run `gramme restore saved --all \
+     --create --partial --config FILE` on this machine, stop the node, and run `gramme restore saved --all \
      --allow-incomplete --existing keep-both` against the cluster. This also restores values that were deleted or overwritten since the node was removed.";
 
 /// The default replication factor. With a lower N, one failed node blocks requests that need a quorum.

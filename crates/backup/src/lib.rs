@@ -15,5 +15,5 @@ pub use location::Location;
 pub use manifest::{Cluster, Gaps, Manifest, Name, Settings};
 pub use pack::Pack;
 pub use reader::Reader;
-pub use retention::remove_expired;
+pub use retention::{ReadClaim, remove_expired};
 pub use writer::{Base, Lane, LaneOutput, Writer};

@@ -55,11 +55,17 @@ pub(crate) struct DataFile {
 
 gramme_base::structs! { DataFile { name: String, bytes: u64, blake3: String } }
 
+#[derive(Debug)]
+enum Storage {
+    Local(LocalFileSystem),
+    S3(s3::Bucket),
+}
+
 /// A directory or a path in an S3 bucket that holds the backups of one cluster.
 #[derive(Debug)]
 pub struct Location {
     text: String,
-    store: Box<dyn ObjectStore>,
+    storage: Storage,
     prefix: ObjectPath,
     runtime: Runtime,
 }
@@ -71,25 +77,26 @@ impl Location {
     /// Fails if the directory does not exist, or the bucket cannot be listed.
     pub fn open(text: &str) -> anyhow::Result<Self> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        let (store, prefix): (Box<dyn ObjectStore>, _) = match text.split_once("://") {
+        let (storage, prefix) = match text.split_once("://") {
             Some(("s3", rest)) => {
                 let (bucket, path) = rest.split_once('/').unwrap_or((rest, ""));
                 let prefix = ObjectPath::parse(path).ok().filter(|_| !bucket.is_empty());
                 let invalid = || exit_error(USAGE, format!("{text} does not have the form s3://BUCKET/PATH"));
                 let prefix = prefix.ok_or_else(invalid)?;
-                (Box::new(runtime.block_on(s3::connect(bucket, &prefix))?), prefix)
+                (Storage::S3(runtime.block_on(s3::connect(bucket, &prefix))?), prefix)
             }
-            Some(_) => {
+            _ if is_url(text) => {
                 return Err(exit_error(USAGE, format!("{text} is neither a directory nor s3://BUCKET/PATH")));
             }
-            None if !Path::new(text).is_dir() => {
+            _ if !Path::new(text).is_dir() => {
                 return Err(exit_error(NOT_FOUND, format!("the location '{text}' is not a directory")));
             }
-            None => {
-                (Box::new(LocalFileSystem::new_with_prefix(text)?.with_fsync(true)), ObjectPath::default())
-            }
+            _ => (
+                Storage::Local(LocalFileSystem::new_with_prefix(text)?.with_fsync(true)),
+                ObjectPath::default(),
+            ),
         };
-        Ok(Self { text: text.trim_end_matches('/').to_owned(), store, prefix, runtime })
+        Ok(Self { text: text.trim_end_matches('/').to_owned(), storage, prefix, runtime })
     }
 
     /// Opens a location as [`Self::open`] does, but first creates its directories, which only their owner can access.
@@ -97,7 +104,7 @@ impl Location {
     /// # Errors
     /// Also fails if a directory cannot be created.
     pub fn create(text: &str) -> anyhow::Result<Self> {
-        if !text.contains("://") && !text.is_empty() {
+        if !is_url(text) && !text.is_empty() {
             for directory in [Directory::Manifests, Directory::Pending, Directory::Data] {
                 create_private_dir(&Path::new(text).join(directory.name()))?;
             }
@@ -105,9 +112,11 @@ impl Location {
         Self::open(text)
     }
 
-    /// Reports damage that the operation can work around, on standard error.
-    pub(crate) fn warn(&self, message: &str) {
-        eprintln!("gramme: {}", gramme_admin::sanitize::sanitize(message));
+    fn store(&self) -> &dyn ObjectStore {
+        match &self.storage {
+            Storage::Local(store) => store,
+            Storage::S3(bucket) => &bucket.store,
+        }
     }
 
     /// Returns the full path of a file, for messages.
@@ -122,20 +131,24 @@ impl Location {
     /// Returns the contents of a file, or `None` if it does not exist.
     pub(crate) fn read(&self, directory: Directory, name: &str) -> anyhow::Result<Option<Bytes>> {
         let path = self.path(directory, name);
-        match self.runtime.block_on(async { self.store.get(&path).await?.bytes().await }) {
+        match self.runtime.block_on(async { self.store().get(&path).await?.bytes().await }) {
             Err(StoreError::NotFound { .. }) => Ok(None),
             read => read.map(Some).map_err(|error| self.error("read", directory, name, &error)),
         }
     }
 
     pub(crate) fn write(&self, directory: Directory, name: &str, contents: Vec<u8>) -> anyhow::Result<()> {
-        let written = self.runtime.block_on(self.store.put(&self.path(directory, name), contents.into()));
+        let path = self.path(directory, name);
+        let written = match &self.storage {
+            Storage::Local(store) => self.runtime.block_on(store.put(&path, contents.into())),
+            Storage::S3(bucket) => self.runtime.block_on(bucket.put(&path, contents.into())),
+        };
         written.map(drop).map_err(|error| self.error("write", directory, name, &error))
     }
 
     /// Deletes a file if it exists.
     pub(crate) fn delete(&self, directory: Directory, name: &str) -> anyhow::Result<()> {
-        match self.runtime.block_on(self.store.delete(&self.path(directory, name))) {
+        match self.runtime.block_on(self.store().delete(&self.path(directory, name))) {
             Ok(()) | Err(StoreError::NotFound { .. }) => Ok(()),
             Err(error) => Err(self.error("delete", directory, name, &error)),
         }
@@ -144,7 +157,7 @@ impl Location {
     /// Returns the files of a directory, without those of its subdirectories.
     pub(crate) fn list(&self, directory: Directory) -> anyhow::Result<Vec<ListedFile>> {
         let path = self.prefix.clone().join(directory.name());
-        let listed = self.runtime.block_on(self.store.list_with_delimiter(Some(&path)));
+        let listed = self.runtime.block_on(self.store().list_with_delimiter(Some(&path)));
         let files = listed.map_err(|error| self.error("list", directory, "", &error))?.objects.into_iter();
         let files = files.filter_map(|file| {
             let written_at_ms = u64::try_from(file.last_modified.timestamp_millis()).unwrap_or(0);
@@ -179,4 +192,14 @@ impl fmt::Display for Location {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.text)
     }
+}
+
+/// Returns `true` if `text` starts like a URL, even a mistyped one such as `s3:backups`.
+fn is_url(text: &str) -> bool {
+    text.contains("://") || text.split('/').next().is_some_and(|first| first.contains(':'))
+}
+
+/// Reports a problem that the operation can work around, on standard error.
+pub(crate) fn warn(message: &str) {
+    eprintln!("gramme: {}", gramme_admin::sanitize::sanitize(message));
 }

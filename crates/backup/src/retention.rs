@@ -5,18 +5,91 @@
 //! that the manifest with those packs still exists, and deletes the claim only after writing its own manifest. This
 //! module therefore reads in this order: data files, manifests, claims, and manifests again. Whenever a running backup needs
 //! a listed file, one of the three later listings shows that.
+//!
+//! A restore claims all files of its backup in the same way. An additional, earlier listing of the claims also keeps that
+//! backup's manifest, so that the restore can be repeated.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::Context;
+use gramme_config::time::unix_time;
 
-use crate::location::{Directory, Location};
+use crate::location::{Directory, Location, warn};
 use crate::manifest::{Manifest, Name};
 use crate::pack::stem;
 
 /// The age at which a claim is assumed to belong to a killed process, in milliseconds.
 const CLAIM_LIFETIME_MS: u64 = 7 * 86_400_000;
+
+/// Protects a backup from [`remove_expired`] until it is dropped.
+#[derive(Debug)]
+pub struct ReadClaim<'a> {
+    location: &'a Location,
+    /// The file to delete on drop.
+    file: Option<String>,
+}
+
+impl<'a> ReadClaim<'a> {
+    /// Claims a backup. If the location cannot be written, prints a warning and protects nothing.
+    ///
+    /// # Errors
+    /// Fails if the backup has just been removed.
+    pub fn new(location: &'a Location, manifest: &Manifest) -> anyhow::Result<Self> {
+        let file = Name::generate(unix_time().as_millis() as u64).json_file();
+        let mut stems = manifest.packs.clone();
+        stems.push(manifest.name.to_string());
+        let written = location.write(Directory::Pending, &file, serde_json::to_vec(&stems)?);
+        if let Err(error) = &written {
+            warn(&format!("a backup with --keep could remove {} while it is read: {error:#}", manifest.name));
+        }
+        let claim = Self { location, file: written.is_ok().then_some(file) };
+        // If the manifest still exists, a run that removes it later will see the claim.
+        location.manifest(&manifest.name)?;
+        Ok(claim)
+    }
+
+    /// Leaves the claim in place until it expires like that of a killed process, so that a failed restore can be repeated.
+    pub fn persist(&mut self) {
+        self.file = None;
+    }
+}
+
+impl Drop for ReadClaim<'_> {
+    fn drop(&mut self) {
+        if let Some(file) = &self.file {
+            // If this fails, the claim expires.
+            let _ = self.location.delete(Directory::Pending, file);
+        }
+    }
+}
+
+/// The contents of all claims that have not expired.
+#[derive(Default)]
+struct Claims {
+    /// The names of the claimed packs and backups.
+    needed: BTreeSet<String>,
+    /// The names of the claims, with which the files of a running backup start.
+    running: BTreeSet<Name>,
+}
+
+impl Claims {
+    /// Reads the claims of a location, and deletes the expired ones.
+    fn read(location: &Location, storage_now_ms: u64) -> anyhow::Result<Self> {
+        let mut claims = Self::default();
+        for claim in location.list(Directory::Pending)? {
+            let Some(name) = Name::of_file(&claim.name) else { continue };
+            if claim.written_at_ms.saturating_add(CLAIM_LIFETIME_MS) < storage_now_ms {
+                location.delete(Directory::Pending, &claim.name)?;
+            } else if let Some(json) = location.read(Directory::Pending, &claim.name)? {
+                let path = location.describe(Directory::Pending, &claim.name);
+                claims.needed.extend(serde_json::from_slice::<Vec<String>>(&json).context(path)?);
+                claims.running.insert(name);
+            }
+        }
+        Ok(claims)
+    }
+}
 
 /// Removes the backups that are not needed to restore the state at any time in the last `keep`, and returns their names.
 ///
@@ -43,25 +116,22 @@ pub fn remove_expired(location: &Location, newest: &Manifest, keep: Duration) ->
     };
     let complete = manifests.iter().filter(|manifest| is_old(manifest) && manifest.gaps.is_empty());
     let oldest_needed = complete.map(|manifest| manifest.name.clone()).max();
-    let is_expired = |manifest: &mut Manifest| {
+    let is_expired = |manifest: &&Manifest| {
         is_old(manifest) && manifest.name != newest.name && Some(&manifest.name) != oldest_needed.as_ref()
     };
-    let expired: Vec<Name> = manifests.extract_if(.., is_expired).map(|manifest| manifest.name).collect();
-    for name in &expired {
-        location.delete(Directory::Manifests, &name.json_file())?;
-    }
-
-    let (mut needed, mut running) = (BTreeSet::new(), BTreeSet::new());
-    for claim in location.list(Directory::Pending)? {
-        let Some(name) = Name::of_file(&claim.name) else { continue };
-        if claim.written_at_ms.saturating_add(CLAIM_LIFETIME_MS) < storage_now_ms {
-            location.delete(Directory::Pending, &claim.name)?;
-        } else if let Some(json) = location.read(Directory::Pending, &claim.name)? {
-            let path = location.describe(Directory::Pending, &claim.name);
-            needed.extend(serde_json::from_slice::<Vec<String>>(&json).context(path)?);
-            running.insert(name);
+    let claimed = Claims::read(location, storage_now_ms)?.needed;
+    let mut expired = Vec::new();
+    for Manifest { name, .. } in manifests.iter().filter(is_expired) {
+        if claimed.contains(&name.to_string()) {
+            warn(&format!("keeping {name}, because a restore or export of it has not finished"));
+        } else {
+            location.delete(Directory::Manifests, &name.json_file())?;
+            expired.push(name.clone());
         }
     }
+    manifests.retain(|manifest| !expired.contains(&manifest.name));
+
+    let Claims { mut needed, running } = Claims::read(location, storage_now_ms)?;
     // A manifest that has just been removed may have gained a claim since they were listed.
     if !read_new_manifests(location, &mut manifests)? {
         return Ok(expired);

@@ -4,46 +4,119 @@
 //! the command line, so that the binary has one HTTP client, and needs no root certificates from the operating system.
 
 use std::env;
-use std::time::Duration;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
 
 use gramme_config::exit::{USAGE, exit_error};
 use http_body_util::BodyExt;
-use object_store::aws::{AmazonS3, AmazonS3Builder};
+use object_store::aws::{AmazonS3, AmazonS3Builder, Checksum};
 use object_store::client::{
     HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse, HttpService,
 };
 use object_store::path::Path;
-use object_store::{ClientConfigKey, ClientOptions, ObjectStore, RetryConfig};
+use object_store::{
+    ClientConfigKey, ClientOptions, ObjectStore, ObjectStoreExt, PutPayload, PutResult, RetryConfig,
+};
+use ureq::http::{Request, Response, StatusCode};
 use ureq::tls::{PemItem, RootCerts, TlsConfig};
+
+use crate::location::warn;
 
 const ADVICE: &str = "\nCheck that the bucket exists, and the variables AWS_ACCESS_KEY_ID, \
     AWS_SECRET_ACCESS_KEY, AWS_REGION, AWS_ENDPOINT_URL and AWS_CA_BUNDLE";
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
-/// The time limit for the transfer of one file.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(600);
+/// The time without progress after which a request is repeated on another connection.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The maximum size of a response. The largest files are packs that end with a row of the maximum size.
 const MAX_RESPONSE_BYTES: u64 = 256 << 20;
 
-/// How long a request is retried once the service has responded to another one.
-const PATIENCE: Duration = Duration::from_secs(600);
+/// How long a request is retried once the service has responded to any request.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(600);
+/// The minimum time between two warnings about retries.
+const WARNING_INTERVAL: Duration = Duration::from_secs(60);
+/// The codes of the temporary errors that S3 reports with the status 400 or 409.
+const TEMPORARY_CODES: [&str; 8] = [
+    "ConditionalRequestConflict",
+    "IncompleteBody",
+    "KMS.ThrottlingException",
+    "OperationAborted",
+    "RequestTimeout",
+    "SlowDown",
+    "Throttling",
+    "ThrottlingException",
+];
+const CHECKSUM_HEADER: &str = "x-amz-checksum-sha256";
+
+/// The clients of one bucket.
+#[derive(Debug)]
+pub(crate) struct Bucket {
+    pub(crate) store: AmazonS3,
+    store_with_checksums: AmazonS3,
+    service: Arc<ServiceState>,
+}
+
+impl Bucket {
+    /// Writes a file. Object Lock requires a checksum header, but some compatible services reject it.
+    pub(crate) async fn put(&self, path: &Path, contents: PutPayload) -> object_store::Result<PutResult> {
+        let rejects_checksums = || self.service.rejects_checksums.load(Ordering::Relaxed);
+        if !rejects_checksums() {
+            let result = self.store_with_checksums.put(path, contents.clone()).await;
+            if result.is_ok() || !rejects_checksums() {
+                return result;
+            }
+        }
+        self.store.put(path, contents).await
+    }
+}
+
+/// Facts from the service's responses, which the errors of `object_store` do not expose.
+#[derive(Debug, Default)]
+struct ServiceState {
+    has_sent_temporary_error: AtomicBool,
+    rejects_checksums: AtomicBool,
+    last_warning: Mutex<Option<Instant>>,
+}
+
+impl ServiceState {
+    fn warn_about_retry(&self, target: &str, error: &HttpError) {
+        let mut last_warning = self.last_warning.lock().unwrap_or_else(PoisonError::into_inner);
+        if last_warning.is_none_or(|time| time.elapsed() >= WARNING_INTERVAL) {
+            *last_warning = Some(Instant::now());
+            warn(&format!("{target}: {error}; retrying"));
+        }
+    }
+}
 
 /// Connects to a bucket, and checks that `prefix` can be listed.
 ///
 /// A wrong setting is reported within seconds. Later requests outlast an outage, which would otherwise discard hours of work.
-pub(crate) async fn connect(bucket: &str, prefix: &Path) -> anyhow::Result<AmazonS3> {
+pub(crate) async fn connect(bucket: &str, prefix: &Path) -> anyhow::Result<Bucket> {
     if env::var_os("AWS_PROFILE").is_some() && env::var_os("AWS_ACCESS_KEY_ID").is_none() {
         let message = "AWS_PROFILE is not supported; set the variables that `aws configure export-credentials \
                        --format env` prints";
         return Err(exit_error(USAGE, message));
     }
-    let connector = Connector { roots: root_certificates()? };
-    let builder = AmazonS3Builder::from_env().with_bucket_name(bucket).with_http_connector(connector);
+    let service = Arc::new(ServiceState::default());
+    let connector = Connector { roots: root_certificates()?, service: Arc::clone(&service) };
+    // Files are deleted one at a time anyway, and some services lack bulk deletes.
+    let builder = AmazonS3Builder::from_env()
+        .with_bucket_name(bucket)
+        .with_http_connector(connector)
+        .with_disable_bulk_delete(true);
     let invalid = |error| exit_error(USAGE, format!("{error}{ADVICE}"));
-    let listed = builder.clone().build().map_err(invalid)?.list_with_delimiter(Some(prefix)).await;
+    let mut listed = builder.clone().build().map_err(invalid)?.list_with_delimiter(Some(prefix)).await;
+
+    let retry =
+        RetryConfig { max_retries: usize::MAX, retry_timeout: RETRY_TIMEOUT, ..RetryConfig::default() };
+    let builder = builder.with_retry(retry);
+    let store = builder.clone().build().map_err(invalid)?;
+    if listed.is_err() && service.has_sent_temporary_error.load(Ordering::Relaxed) {
+        listed = store.list_with_delimiter(Some(prefix)).await;
+    }
     listed.map_err(|error| anyhow::anyhow!("cannot list s3://{bucket}/{prefix}: {error}{ADVICE}"))?;
-    let retry = RetryConfig { max_retries: usize::MAX, retry_timeout: PATIENCE, ..RetryConfig::default() };
-    builder.with_retry(retry).build().map_err(invalid)
+    let store_with_checksums = builder.with_checksum_algorithm(Checksum::SHA256).build().map_err(invalid)?;
+    Ok(Bucket { store, store_with_checksums, service })
 }
 
 /// Returns the certificates in the file `AWS_CA_BUNDLE`, or the built-in ones if the variable is not set.
@@ -66,6 +139,7 @@ fn root_certificates() -> anyhow::Result<RootCerts> {
 #[derive(Debug)]
 struct Connector {
     roots: RootCerts,
+    service: Arc<ServiceState>,
 }
 
 impl HttpConnector for Connector {
@@ -75,36 +149,73 @@ impl HttpConnector for Connector {
         let timeout = timeout.and_then(|text| humantime::parse_duration(&text).ok());
         let config = ureq::Agent::config_builder()
             .timeout_connect(timeout.or(Some(CONNECT_TIMEOUT)))
-            .timeout_recv_response(Some(RESPONSE_TIMEOUT))
-            .timeout_global(Some(REQUEST_TIMEOUT))
+            .timeout_per_read(Some(IDLE_TIMEOUT))
+            .timeout_per_write(Some(IDLE_TIMEOUT))
             .http_status_as_error(false)
             .max_redirects(0)
             .tls_config(TlsConfig::builder().root_certs(self.roots.clone()).build());
-        Ok(HttpClient::new(Service(config.build().into())))
+        Ok(HttpClient::new(Service { agent: config.build().into(), state: Arc::clone(&self.service) }))
     }
 }
 
-#[derive(Debug)]
-struct Service(ureq::Agent);
+#[derive(Clone, Debug)]
+struct Service {
+    agent: ureq::Agent,
+    state: Arc<ServiceState>,
+}
+
+impl Service {
+    /// Sends a request once. A temporary error has the kind [`HttpErrorKind::Request`], which `object_store` retries.
+    fn send(&self, request: Request<&[u8]>) -> Result<Response<Vec<u8>>, HttpError> {
+        let has_checksum = request.headers().contains_key(CHECKSUM_HEADER);
+        // Even an empty body would add a header that some services reject in a GET or DELETE.
+        let response = match request.body().is_empty() && request.method() != "PUT" {
+            true => self.agent.run(request.map(|_| ())),
+            false => self.agent.run(request),
+        };
+        let (parts, mut body) = response.map_err(classify)?.into_parts();
+        let body = body.with_config().limit(MAX_RESPONSE_BYTES).read_to_vec().map_err(classify)?;
+        if is_temporary(parts.status, &body) {
+            self.state.has_sent_temporary_error.store(true, Ordering::Relaxed);
+            let message = format!("{}: {:.300}", parts.status, String::from_utf8_lossy(&body));
+            return Err(HttpError::new(HttpErrorKind::Request, std::io::Error::other(message)));
+        }
+        if has_checksum && matches!(parts.status, StatusCode::BAD_REQUEST | StatusCode::NOT_IMPLEMENTED) {
+            self.state.rejects_checksums.store(true, Ordering::Relaxed);
+        }
+        Ok(Response::from_parts(parts, body))
+    }
+}
 
 #[async_trait::async_trait]
 impl HttpService for Service {
     async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
-        let (agent, (parts, body)) = (self.0.clone(), request.into_parts());
+        let (parts, body) = request.into_parts();
+        // The query can contain a credential.
+        let target = format!("{} {}{}", parts.method, parts.uri.host().unwrap_or_default(), parts.uri.path());
         let body = body.collect().await?.to_bytes();
-        let send = move || {
-            let request = ureq::http::Request::from_parts(parts, ());
-            // Even an empty body would add a header that some services reject in a GET or DELETE.
-            let response = match body.is_empty() && request.method() != "PUT" {
-                true => agent.run(request)?,
-                false => agent.run(request.map(|()| &body[..]))?,
-            };
-            let (parts, mut body) = response.into_parts();
-            let body = body.with_config().limit(MAX_RESPONSE_BYTES).read_to_vec()?;
-            Ok(HttpResponse::from_parts(parts, body.into()))
-        };
-        let sent = tokio::task::spawn_blocking(send).await;
-        sent.map_err(|error| HttpError::new(HttpErrorKind::Unknown, error))?.map_err(classify)
+        let service = self.clone();
+        let sent =
+            tokio::task::spawn_blocking(move || service.send(Request::from_parts(parts, &body[..]))).await;
+        let result = sent.map_err(|error| HttpError::new(HttpErrorKind::Unknown, error))?;
+        if let Err(error) = &result
+            && error.kind() == HttpErrorKind::Request
+        {
+            self.state.warn_about_retry(&target, error);
+        }
+        Ok(result?.map(Into::into))
+    }
+}
+
+fn is_temporary(status: StatusCode, body: &[u8]) -> bool {
+    match status {
+        StatusCode::BAD_REQUEST | StatusCode::CONFLICT => {
+            let body = String::from_utf8_lossy(body);
+            TEMPORARY_CODES.iter().any(|code| body.contains(&format!("<Code>{code}</Code>")))
+        }
+        StatusCode::REQUEST_TIMEOUT | StatusCode::TOO_MANY_REQUESTS => true,
+        StatusCode::NOT_IMPLEMENTED => false,
+        _ => status.is_server_error(),
     }
 }
 

@@ -16,7 +16,7 @@ use gramme_admin::rows::Row;
 use gramme_base::{Codec, NewerFormatError};
 
 use crate::encryption::{IndexKey, Recipient, compress, seal};
-use crate::location::{Directory, Location};
+use crate::location::{Directory, Location, warn};
 use crate::manifest::{Cluster, Gaps, Manifest, Name, Settings};
 use crate::pack::{IndexEntry, Pack, position, read_catalog};
 
@@ -182,15 +182,13 @@ fn newest_manifest(location: &Location, now_ms: u64) -> anyhow::Result<Option<Ma
     for name in location.names()?.iter().rev() {
         match location.manifest(name) {
             Ok(manifest) if manifest.is_in_future(now_ms) => {
-                location.warn(&format!(
-                    "the backup {name} is dated in the future; check the clocks of the nodes"
-                ));
+                warn(&format!("the backup {name} is dated in the future; check the clocks of the nodes"));
                 fallback = Ok(Some(manifest));
             }
             Ok(manifest) => return Ok(Some(manifest)),
             Err(error) if error.is::<NewerFormatError>() => return Err(error),
             Err(error) => {
-                location.warn(&format!("{error:#}; ignoring that backup"));
+                warn(&format!("{error:#}; ignoring that backup"));
                 // Without any manifest, it is unknown whose backups these are, and whether they are encrypted.
                 fallback = Err(error.context("no earlier backup is readable; choose another location"));
             }
@@ -202,7 +200,7 @@ fn newest_manifest(location: &Location, now_ms: u64) -> anyhow::Result<Option<Ma
 /// Returns the packs of a backup that are present and worth keeping.
 fn reusable_packs(location: &Location, manifest: &Manifest) -> anyhow::Result<Vec<Pack>> {
     let mut packs = read_catalog(location, manifest).unwrap_or_else(|error| {
-        location.warn(&format!("{error:#}; storing all keys again"));
+        warn(&format!("{error:#}; storing all keys again"));
         Vec::new()
     });
     let sizes: BTreeMap<_, _> =
@@ -211,7 +209,7 @@ fn reusable_packs(location: &Location, manifest: &Manifest) -> anyhow::Result<Ve
         let is_present = sizes.get(&pack.rows.name) == Some(&pack.rows.bytes);
         if !is_present {
             let path = location.describe(Directory::Data, &pack.rows.name);
-            location.warn(&format!("{path} is missing or truncated; storing its keys again"));
+            warn(&format!("{path} is missing or truncated; storing its keys again"));
         }
         is_present
     });
@@ -293,7 +291,7 @@ impl Lane<'_> {
                     let live = vec![0; index.len().div_ceil(8)];
                     self.open.push(OpenPack { pack, index, live, live_bytes: 0 });
                 }
-                Err(error) => location.warn(&format!("{error:#}; storing the keys of that pack again")),
+                Err(error) => warn(&format!("{error:#}; storing the keys of that pack again")),
             }
         }
         self.stored.clear();

@@ -9,8 +9,8 @@ use age::secrecy::ExposeSecret;
 use bytes::Bytes;
 use gramme_admin::rows::Row;
 use gramme_backup::{
-    Base, Cluster, Gaps, Identities, IndexKey, LaneOutput, Location, Manifest, Reader, Recipient, Settings,
-    Writer, remove_expired,
+    Base, Cluster, Gaps, Identities, IndexKey, LaneOutput, Location, Manifest, ReadClaim, Reader, Recipient,
+    Settings, Writer, remove_expired,
 };
 use gramme_object::Key;
 use rand::rngs::ChaCha8Rng;
@@ -283,6 +283,29 @@ fn retention_spares_files_of_running_backup() {
 
     let manifest = slow.commit(writer, lanes, Gaps::default()).expect("committed");
     assert_eq!(slow.read(&manifest), slow.data);
+}
+
+#[test]
+fn retention_spares_backup_that_is_being_read() {
+    let mut fixture = Fixture::new(200);
+    let oldest = fixture.back_up();
+    let data = std::mem::take(&mut fixture.data);
+    fixture.back_up();
+    let newest = fixture.back_up();
+    let remove = || remove_expired(&fixture.location, &newest, DAY / 24).expect("an intact location");
+
+    let claim = ReadClaim::new(&fixture.location, &oldest).expect("a claim");
+    assert_eq!(remove(), []);
+    assert_eq!(fixture.read(&oldest), data);
+    drop(claim);
+    assert!(fixture.files("pending", "").is_empty());
+
+    ReadClaim::new(&fixture.location, &oldest).expect("a claim").persist();
+    assert_eq!(remove(), []);
+    let file = File::open(&fixture.files("pending", "")[0]).expect("a claim");
+    file.set_modified(SystemTime::now() - 8 * DAY).expect("changed");
+    assert_eq!(remove(), std::slice::from_ref(&oldest.name));
+    assert!(ReadClaim::new(&fixture.location, &oldest).is_err());
 }
 
 #[test]

@@ -159,14 +159,14 @@ pub(crate) enum Command {
     /// After the first complete backup, `gramme status` warns with `backup-overdue` when the last one is older than
     /// the maximum age. The options apply to the whole cluster, and need the role admin.
     LastBackup(LastBackupArgs),
-    /// Print all values as JSON Lines, or copy the Redis databases to a Redis server
+    /// Print the values of a cluster or a backup as JSON Lines, or copy the Redis databases to a Redis server
     ///
     /// Each line has the fields `type`, `bucket`, `key`, `value` (or `collection` for a hash or set),
     /// `content_type`, `headers`, `expires` and `modified`. Data that is not UTF-8 is in `bucket_base64`,
     /// `key_base64` or `value_base64`. Siblings are consecutive lines with the same key. Exits with 5 if
     /// acknowledged writes may be missing.
     ///
-    /// Needs the role backup or admin. With --to, read is enough.
+    /// Needs the role backup or admin. With --to, read is enough, and --backup does not contact the cluster.
     Export(ExportArgs),
     /// Write values from JSON Lines in the format of `gramme export`, or copy the keys of a Redis server
     ///

@@ -24,7 +24,7 @@ pub const fn reason(is_force_removed: bool) -> &'static str {
     if is_force_removed {
         "this node was force-removed, or is an old copy of a removed node. Only a force-removed node \
          can have writes that the cluster is missing. To save them, start it with `gramme node \
-         --rescue`, run `gramme backup saved --partial` against it, and run `gramme restore saved \
+         --rescue`, run `gramme backup saved --create --partial` against it, and run `gramme restore saved \
          --all --allow-incomplete --existing keep-both` against the cluster; this also restores values that were deleted or overwritten since. To \
          rejoin as a new node, run `gramme join`, which archives the old files"
     } else {
@@ -89,7 +89,7 @@ pub(crate) fn archive_files(config: &Config) -> anyhow::Result<Vec<PathBuf>> {
 
 /// The message that describes a split brain and how to resolve it.
 pub const SPLIT_BRAIN_MESSAGE: &str = "two groups of nodes are accepting writes independently. Either removed nodes kept running as their \
-     own cluster, or old copies of nodes were started. Choose the group to keep. Run `gramme backup` \
+     own cluster, or old copies of nodes were started. Choose the group to keep. Run `gramme backup LOCATION --create` \
      against the other group and stop its nodes permanently. Then run `gramme restore LOCATION --all \
      --existing keep-both` against the group that you keep.";
 

@@ -20,6 +20,10 @@ settings: {}
 backup:
   # s3://BUCKET/PATH. If empty, no backups are taken.
   location: ""
+  # Whether the job may create the location. Enable this only for the first backup.
+  create: false
+  # An existing service account for the job, such as one with an IAM role.
+  serviceAccountName: ""
   schedule: "0 2 * * *"
   # Options of `gramme backup`. Add --recipient to encrypt the backups.
   options: [--keep, 30d]

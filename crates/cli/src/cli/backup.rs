@@ -12,15 +12,18 @@ use gramme_backup::{Name, Recipient};
 use gramme_object::{GROUPED_TYPE, Key, REDIS_TYPE, STRICT_TYPE};
 
 use super::Endpoint;
-use super::time::{parse_duration, parse_past_time};
+use super::time::{parse_duration, parse_past_time, parse_retention};
 
 #[derive(Debug, Args)]
-#[command(group(ArgGroup::new("inspect").conflicts_with_all(["keep", "recipient", "full", "partial", "max_wait"])))]
+#[command(group(ArgGroup::new("inspect").conflicts_with_all(["create", "keep", "recipient", "full", "partial", "max_wait"])))]
 pub(crate) struct BackupArgs {
     /// A directory, or s3://BUCKET/PATH with the credentials in the AWS_* variables
     pub(crate) location: String,
+    /// Create LOCATION if it contains no backup yet
+    #[arg(long)]
+    pub(crate) create: bool,
     /// After a complete backup, remove those that are not needed to go back this far, such as 30d (default: keep all)
-    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
+    #[arg(long, value_name = "DURATION", value_parser = parse_retention)]
     pub(crate) keep: Option<Duration>,
     /// Encrypt the backup to this public key from `age-keygen`. Repeat it for several keys
     #[arg(long, value_name = "KEY")]
@@ -53,22 +56,30 @@ pub(crate) struct BackupArgs {
     pub(crate) endpoint: Endpoint,
 }
 
+// The backup of a location that a command reads. A doc comment would replace the help text of the command.
 #[derive(Debug, Args)]
-pub(crate) struct RestoreArgs {
-    /// A directory, or s3://BUCKET/PATH with the credentials in the AWS_* variables
-    pub(crate) location: String,
-    /// Restore the backup with this name (default: the newest)
+#[group(requires = "location")]
+pub(crate) struct BackupChoice {
+    /// Read the backup with this name (default: the newest)
     #[arg(long)]
     pub(crate) name: Option<Name>,
-    /// Restore the newest backup that had finished at this time, such as 2030-01-31T12:00:00Z, or this long ago, such as 2h
+    /// Read the newest backup that had finished at this time, such as 2030-01-31T12:00:00Z, or this long ago, such as 2h
     #[arg(long, value_name = "TIME", value_parser = parse_past_time, conflicts_with = "name")]
     pub(crate) at: Option<u64>,
-    /// Also consider backups that may lack acknowledged writes
+    /// Read the backup even if it may lack acknowledged writes
     #[arg(long)]
     pub(crate) allow_incomplete: bool,
     /// The file with the private key of an encrypted backup
     #[arg(long, value_name = "FILE")]
     pub(crate) identity: Option<PathBuf>,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct RestoreArgs {
+    /// A directory, or s3://BUCKET/PATH with the credentials in the AWS_* variables
+    pub(crate) location: String,
+    #[command(flatten)]
+    pub(crate) backup: BackupChoice,
     #[command(flatten)]
     pub(crate) selection: Selection,
     /// What to do with a key that has another value

@@ -6,6 +6,7 @@ use std::time::Duration;
 use clap::{Args, ValueEnum};
 use gramme_quorum::Quorum;
 
+use crate::cli::BackupChoice;
 use crate::cli::time::{parse_duration, parse_expiry, parse_timeout};
 use crate::commands::bench::LatencySlo;
 use crate::endpoint::Endpoint;
@@ -208,9 +209,18 @@ pub(crate) struct ExportArgs {
     /// The bucket type of BUCKET
     #[arg(long = "type", default_value = "default", requires = "bucket")]
     pub(crate) bucket_type: String,
+    /// Read a backup in this directory or s3://BUCKET/PATH instead of a cluster
+    #[arg(long = "backup", value_name = "LOCATION", conflicts_with_all = MIGRATION_OPTIONS)]
+    pub(crate) location: Option<String>,
+    #[command(flatten)]
+    pub(crate) backup: BackupChoice,
+    /// Also print the values that have expired since the backup. `gramme import --renew-expired 1d` can load them
+    #[arg(long, requires = "location")]
+    pub(crate) include_expired: bool,
     /// Copy to the Redis server at this redis:// or rediss:// URL, and replace keys with the same names. Set
     /// GRAMME_REDIS_PASSWORD to authenticate
-    #[arg(id = "redis_url", long = "to", value_name = "URL", conflicts_with = "bucket")]
+    #[arg(id = "redis_url", long = "to", value_name = "URL")]
+    #[arg(conflicts_with_all = ["bucket", "location", "BackupChoice", "include_expired"])]
     pub(crate) to: Option<String>,
     #[command(flatten)]
     pub(crate) migration: MigrationArgs,
@@ -229,6 +239,9 @@ pub(crate) struct ImportArgs {
     /// Proceed although nodes are unreachable. The writes that only they have may then be replaced
     #[arg(long, conflicts_with = "redis_url")]
     pub(crate) allow_unreachable: bool,
+    /// Write the values that have expired with this TTL, such as 1d (default: skip them)
+    #[arg(long, value_name = "TTL", value_parser = parse_duration, conflicts_with = "redis_url")]
+    pub(crate) renew_expired: Option<Duration>,
     /// Copy from the Redis server at this redis:// or rediss:// URL, and replace keys with the same names. Set
     /// GRAMME_REDIS_PASSWORD to authenticate
     #[arg(id = "redis_url", long = "from", value_name = "URL", conflicts_with = "file")]

@@ -13,6 +13,17 @@ pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
     }
 }
 
+/// Parses the time for which backups are kept.
+///
+/// Other backup tools read `m` as months, and `s` is easily typed for `d`. Either mistake would remove the whole history.
+pub(crate) fn parse_retention(text: &str) -> Result<Duration, String> {
+    let mut units = text.split(|character: char| !character.is_alphabetic());
+    if units.any(|unit| ["m", "s", "ms"].contains(&unit)) {
+        return Err("use a unit that cannot be mistaken, as in 3months, 30d, 12h, 90min or 30sec".to_owned());
+    }
+    parse_duration(text)
+}
+
 /// Parses a request timeout from 1 ms to 10 minutes, and returns it in milliseconds.
 pub(crate) fn parse_timeout(text: &str) -> Result<u32, String> {
     let millis =
@@ -49,6 +60,16 @@ pub(crate) fn parse_expiry(text: &str) -> Result<String, String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn retention_rejects_short_units() {
+        for text in ["1m", "3 m", "1y6m", "30s", "3ms", "30"] {
+            assert!(parse_retention(text).is_err(), "{text}");
+        }
+        for text in ["3months", "30d", "12h", "90min", "30sec"] {
+            assert!(parse_retention(text).is_ok(), "{text}");
+        }
+    }
 
     #[test]
     fn durations_timeouts_and_expiries_share_syntax() {

@@ -158,7 +158,7 @@ fn monitor_and_backup_roles_are_denied_other_operations() -> anyhow::Result<()> 
             );
             Ok(())
         })?;
-        ensure!(cluster.run(&["backup", &saved]).is_ok() == (role == "backup"), "{role}");
+        ensure!(cluster.run(&["backup", "--create", &saved]).is_ok() == (role == "backup"), "{role}");
     }
     ensure!(cluster.run(&["restore", &saved]).is_err());
     RawClient::connect(cluster.redis(0))?.expect("SET a b", "-NOPERM")

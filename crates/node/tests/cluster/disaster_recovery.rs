@@ -154,7 +154,11 @@ fn removed_node_cannot_restart(cluster: &mut TestCluster) -> anyhow::Result<()> 
     let saved = tempfile::tempdir()?;
     wait_for("the partial backup finishes", || {
         let mut backup = Command::new(gramme());
-        backup.args(["backup", "--partial"]).arg(saved.path().join("rest")).arg("--config").arg(&config);
+        backup
+            .args(["backup", "--create", "--partial"])
+            .arg(saved.path().join("rest"))
+            .arg("--config")
+            .arg(&config);
         // The backup is incomplete because the other nodes do not respond to a removed node.
         backup.output().is_ok_and(|output| output.status.code() == Some(5))
     })?;
@@ -291,7 +295,7 @@ fn backup_is_restored_after_losing_all_disks() -> anyhow::Result<()> {
     supervise!();
     let mut cluster = start_with_keys(3)?;
     let saved = text(&cluster.state.path().join("saved"));
-    cluster.run(&["backup", &saved])?;
+    cluster.run(&["backup", "--create", &saved])?;
     (0..3).try_for_each(|at| cluster.kill(at))?;
     for at in 0..3 {
         std::fs::remove_dir_all(cluster.node_dir(at).join("data"))?;

@@ -36,7 +36,7 @@ fn range_queries_survive_lost_disks_and_a_restore() -> anyhow::Result<()> {
         cluster.wait_until_ready()?;
     }
     let (backup, other) = (cluster.state.path().join("backup"), TestCluster::start(1)?);
-    cluster.run(&["backup", text(&backup)?])?;
+    cluster.run(&["backup", "--create", text(&backup)?])?;
     other.run(&["restore", text(&backup)?])?;
     check(&other, 0, &keys)
 }

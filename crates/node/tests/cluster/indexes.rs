@@ -178,7 +178,7 @@ fn index_survives_outages_and_a_restore() -> anyhow::Result<()> {
     );
 
     let (backup, other) = (cluster.state.path().join("backup"), TestCluster::start(1)?);
-    cluster.run(&["backup", text(&backup)?])?;
+    cluster.run(&["backup", "--create", text(&backup)?])?;
     other.run(&["restore", "--properties", text(&backup)?])?;
     wait_for("the restored index is built", || other.http(0).is_index_built(BY_STATUS))?;
     check_open_orders(&other, &[0])?;

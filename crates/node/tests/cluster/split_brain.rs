@@ -145,7 +145,7 @@ fn split_brain_is_reported_and_merged() -> anyhow::Result<()> {
     wait_for("all nodes report split brain", || (0..5).all(reports_split_brain))?;
 
     let saved = text(&nodes.state.path().join("few"));
-    nodes.run(&["backup", &saved, "--endpoint", nodes.address(0)])?;
+    nodes.run(&["backup", "--create", &saved, "--endpoint", nodes.address(0)])?;
     nodes.run(&["restore", &saved, "--all", "--existing", "keep-both", "--endpoint", nodes.address(2)])?;
     (0..2).try_for_each(|at| nodes.kill(at))?;
     (0..2 * KEYS).try_for_each(|key| majority.get(&path(key))?.assert_status(200).map(drop))?;

@@ -128,7 +128,7 @@ fn backup_and_export_copy_strict_keys() -> anyhow::Result<()> {
     }
     let directory = tempfile::tempdir()?;
     let (backup, export) = (text(&directory.path().join("backup")), text(&directory.path().join("export")));
-    cluster.run(&["backup", &backup])?;
+    cluster.run(&["backup", "--create", &backup])?;
     std::fs::write(&export, cluster.run(&["export"])?)?;
 
     for command in [&["restore", &backup, "--type", "strict"][..], &["import", &export]] {
@@ -157,7 +157,7 @@ fn restore_stops_at_rejected_patterns() -> anyhow::Result<()> {
     node.send("PUT", props, &[], br#"{"props":{"strict_keys":"lock:*"}}"#)?.assert_status(204)?;
     let directory = tempfile::tempdir()?;
     let backup = text(directory.path());
-    cluster.run(&["backup", &backup])?;
+    cluster.run(&["backup", "--create", &backup])?;
     node.send("DELETE", props, &[], &[])?.assert_status(204)?;
     node.put("/types/redis/buckets/0/keys/lock:plain", &[], b"1")?.assert_status(204)?;
     node.send("DELETE", COUNTER, &[], &[])?.assert_status(204)?;

@@ -248,7 +248,7 @@ fn assert_restore_needs_upgrade(
 ) -> anyhow::Result<()> {
     let directory = tempfile::tempdir()?;
     let restore = ["restore", &text(directory.path())];
-    new.run(dev, &["backup", restore[1]], 0)?;
+    new.run(dev, &["backup", "--create", restore[1]], 0)?;
     let mut other = TestCluster::builder(1).binary(old.program).start()?;
     old.assert_refuses(&other, &restore, TOO_OLD, version)?;
     new.assert_refuses(&other, &restore, REJECTED, version)?;

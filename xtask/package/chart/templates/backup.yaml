@@ -19,6 +19,9 @@ spec:
           labels: { app.kubernetes.io/name: gramme-backup, app.kubernetes.io/instance: {{ .Release.Name }} }
         spec:
           restartPolicy: Never
+          {{- with .Values.backup.serviceAccountName }}
+          serviceAccountName: {{ . | quote }}
+          {{- end }}
           # Keep the command from running as PID 1, so that it receives signals.
           shareProcessNamespace: true
           enableServiceLinks: false
@@ -31,7 +34,7 @@ spec:
           containers:
             - name: backup
               image: {{ .Values.image | quote }}
-              args: {{ concat (list "backup" .Values.backup.location) .Values.backup.options | toStrings | toJson }}
+              args: {{ concat (list "backup" .Values.backup.location) (ternary (list "--create") (list) .Values.backup.create) .Values.backup.options | toStrings | toJson }}
               env:
                 - { name: GRAMME_ENDPOINT, value: "{{ .Release.Name }}:8098" }
                 - { name: GRAMME_CACERT, value: /ca/ca.pem }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
-use anyhow::ensure;
+use anyhow::{Context, ensure};
 use comfy_table::{Table, presets};
 use gramme_admin::plan::format_size;
 use gramme_admin::sanitize::{escape_json, sanitize};
@@ -14,7 +14,7 @@ use gramme_config::time::unix_time;
 use serde::{Deserialize, Serialize};
 
 use super::progress_bar;
-use crate::cli::RestoreArgs;
+use crate::cli::BackupChoice;
 use crate::commands::get::write_stdout;
 use crate::logging::print_stderr;
 
@@ -144,49 +144,65 @@ fn verify_one(
     Ok(format!("{keys} keys; all files are intact{gaps}"))
 }
 
-/// Returns the backup to restore: the named one, or the newest one that had finished by the given time.
-pub(super) fn choose(location: &Location, args: &RestoreArgs) -> anyhow::Result<Manifest> {
-    let names = args.name.as_ref().map_or_else(|| all_names(location), |name| Ok(vec![name.clone()]))?;
-    let mut incomplete = Vec::new();
-    for name in names.iter().rev() {
-        // Falling back to an older backup is the operator's decision.
-        let manifest = location.manifest(name).map_err(|error| match args.name {
-            Some(_) => error,
-            None => error.context("nothing was restored; choose a backup with --name"),
-        })?;
-        if args.name.is_none() && manifest.is_in_future(unix_time().as_millis() as u64) {
-            print_stderr(&format!(
-                "gramme: ignoring the backup {name}, which is dated in the future; see --name"
-            ));
-            continue;
+/// Returns the backup to read, and prints its name. Using another backup instead is always the operator's decision.
+pub(super) fn choose(location: &Location, choice: &BackupChoice) -> anyhow::Result<Manifest> {
+    // A backup that was still running may contain the mistake.
+    let has_finished = |manifest: &Manifest| choice.at.is_none_or(|at_ms| manifest.finished_at_ms <= at_ms);
+    let manifest = match &choice.name {
+        Some(name) => location.manifest(name)?,
+        None => find_newest(location, has_finished)?.ok_or_else(|| {
+            exit_error(
+                NOT_FOUND,
+                format!("no backup had finished by that time; run `gramme backup {location} --list`"),
+            )
+        })?,
+    };
+    let Manifest { name, cluster, gaps, .. } = &manifest;
+    if !gaps.is_empty() && !choice.allow_incomplete {
+        let mut message = format!(
+            "the backup {name}, finished {}, is incomplete: {gaps}. Nothing was changed. To use it anyway, add \
+             --allow-incomplete",
+            finished(&manifest)
+        );
+        let is_alternative =
+            |other: &Manifest| other.name < *name && other.gaps.is_empty() && has_finished(other);
+        if let Ok(Some(earlier)) = find_newest(location, is_alternative) {
+            message += &format!(
+                ". The last complete backup before it finished {}; choose it with --name {}",
+                finished(&earlier),
+                earlier.name
+            );
         }
-        // A backup that was still running may contain the mistake.
-        if args.at.is_some_and(|at_ms| manifest.finished_at_ms > at_ms) {
-            continue;
-        }
-        if manifest.gaps.is_empty() || args.allow_incomplete {
-            if !incomplete.is_empty() {
-                let count = incomplete.len();
-                print_stderr(&format!(
-                    "gramme: ignoring {count} later backups that are incomplete; see --allow-incomplete"
-                ));
-            }
-            return Ok(manifest);
-        }
-        incomplete.push(manifest);
+        return Err(exit_error(REJECTED, message));
     }
-    Err(match incomplete.first() {
-        Some(Manifest { name, gaps, .. }) => exit_error(
-            REJECTED,
-            format!(
-                "the backup {name} is incomplete: {gaps}. Nothing was restored; to restore it anyway, add --allow-incomplete"
-            ),
-        ),
-        None => exit_error(
-            NOT_FOUND,
-            format!("no backup had finished by that time; run `gramme backup {location} --list`"),
-        ),
-    })
+    print_stderr(&format!("backup {name} of cluster '{}', finished {}", cluster.name, finished(&manifest)));
+    if !gaps.is_empty() {
+        print_stderr(&format!("gramme: this backup is incomplete: {gaps}"));
+    }
+    Ok(manifest)
+}
+
+/// Returns the newest backup that `is_candidate` accepts. Fails if a backup of unknown age could be that one.
+fn find_newest(
+    location: &Location,
+    is_candidate: impl Fn(&Manifest) -> bool,
+) -> anyhow::Result<Option<Manifest>> {
+    let advice = || {
+        format!("nothing was changed; run `gramme backup {location} --list`, and choose a backup with --name")
+    };
+    for name in all_names(location)?.iter().rev() {
+        let manifest = location.manifest(name).with_context(advice)?;
+        if manifest.is_in_future(unix_time().as_millis() as u64) {
+            return Err(exit_error(
+                REJECTED,
+                format!("the backup {name} is dated in the future, so its age is unknown; {}", advice()),
+            ));
+        }
+        if is_candidate(&manifest) {
+            return Ok(Some(manifest));
+        }
+    }
+    Ok(None)
 }
 
 #[cfg(test)]

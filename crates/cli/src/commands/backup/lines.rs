@@ -9,25 +9,31 @@
 //! stored as JSON.
 
 use std::fs::File;
-use std::io::{BufRead, BufReader, Write};
+use std::io::{BufRead, BufReader, StdoutLock, Write};
 use std::time::{Duration, SystemTime};
 
-use anyhow::{Context, anyhow, bail};
+use anyhow::{Context, anyhow, bail, ensure};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use gramme_admin::collection::Collection;
 use gramme_admin::rows::Row;
 use gramme_admin::sanitize::escape_json;
+use gramme_backup::{Location, ReadClaim, Reader};
 use gramme_config::exit::{UNHEALTHY, USAGE, exit_error};
 use gramme_config::time::unix_time;
-use gramme_object::{Content, Key, Object, Sibling, Timestamp, VisibleSibling};
+use gramme_object::{
+    ConflictResolution, Content, Expiry, Key, Object, Sibling, TimeBounds, Timestamp, VisibleObject,
+    VisibleSibling,
+};
 use gramme_vclock::{Actor, Context as CausalContext, Dot};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
+use super::history;
 use super::restore::{Batch, Target};
 use super::source::Source;
 use crate::cli::{ExportArgs, ImportArgs};
+use crate::logging::print_stderr;
 
 /// How long an export waits for hinted handoff and partition transfers.
 const MAX_HANDOFF_WAIT: Duration = Duration::from_secs(60);
@@ -125,14 +131,19 @@ impl Line {
         })
     }
 
-    fn parse(&self, now: u64) -> anyhow::Result<(Key, Sibling)> {
+    fn parse(&self, now: u64, renewed_ttl: Option<Duration>) -> anyhow::Result<(Key, Sibling)> {
         let bucket = decode_field(self.bucket.as_deref(), self.bucket_base64.as_deref(), "bucket")?;
         let key = decode_field(self.key.as_deref(), self.key_base64.as_deref(), "key")?;
         let key = Key::new(self.bucket_type.as_deref().unwrap_or("default"), bucket, key)?;
         let timestamp = Timestamp::from_millis(
             self.modified.as_deref().map(parse_rfc3339_millis).transpose()?.unwrap_or(now),
         );
-        let expires_at_ms = self.expires.as_deref().map(parse_rfc3339_millis).transpose()?;
+        let mut expires_at_ms = self.expires.as_deref().map(parse_rfc3339_millis).transpose()?;
+        if let Some(ttl) = renewed_ttl
+            && expires_at_ms.is_some_and(|at| at <= now)
+        {
+            expires_at_ms = Expiry::After(ttl.as_millis().try_into().unwrap_or(u64::MAX)).expires_at(0, now);
+        }
         let content = match &self.collection {
             Some(_) if self.value.is_some() || self.value_base64.is_some() => {
                 bail!("expected either value or collection")
@@ -173,39 +184,98 @@ impl Line {
     }
 }
 
+/// Prints the values of the selected bucket.
+struct Printer<'a> {
+    args: &'a ExportArgs,
+    out: StdoutLock<'static>,
+    lines: u64,
+}
+
+impl Printer<'_> {
+    fn is_selected(&self, key: &Key) -> bool {
+        self.args.bucket.as_ref().is_none_or(|bucket| {
+            key.bucket() == bucket.as_bytes() && key.bucket_type() == self.args.bucket_type
+        })
+    }
+
+    fn print(&mut self, key: &Key, object: &VisibleObject) -> anyhow::Result<()> {
+        for line in object.siblings().filter_map(|sibling| Line::from_sibling(key, sibling)) {
+            writeln!(self.out, "{}", escape_json(&serde_json::to_string(&line)?))?;
+            self.lines += 1;
+        }
+        Ok(())
+    }
+}
+
 pub(crate) fn export(args: &ExportArgs) -> anyhow::Result<()> {
+    let mut printer = Printer { args, out: std::io::stdout().lock(), lines: 0 };
+    match &args.location {
+        Some(location) => export_backup(args, &Location::open(location)?, &mut printer)?,
+        None => export_cluster(args, &mut printer)?,
+    }
+    if printer.lines == 0 {
+        print_stderr("gramme: nothing to export");
+    }
+    Ok(())
+}
+
+fn export_cluster(args: &ExportArgs, printer: &mut Printer<'_>) -> anyhow::Result<()> {
     let source = Source::start(&args.endpoint, true, MAX_HANDOFF_WAIT)?;
-    let mut out = std::io::stdout().lock();
-    let is_wanted = |key: &Key| {
-        args.bucket
-            .as_ref()
-            .is_none_or(|bucket| key.bucket() == bucket.as_bytes() && key.bucket_type() == args.bucket_type)
-    };
-    let mut count = 0;
     for partition in 0..source.partitions {
         if source.leaves(partition)?.is_empty() {
             continue;
         }
         source.rows(partition, source.partition_hashes(partition), |row| {
-            if !is_wanted(&row.key) {
-                return Ok(());
-            }
-            let object = source.visible(&row.key, Object::decode(&row.object)?);
-            for line in object.siblings().filter_map(|sibling| Line::from_sibling(&row.key, sibling)) {
-                out.write_all(escape_json(&serde_json::to_string(&line)?).as_bytes())?;
-                out.write_all(b"\n")?;
-                count += 1;
+            if printer.is_selected(&row.key) {
+                printer.print(&row.key, &source.visible(&row.key, Object::decode(&row.object)?))?;
             }
             Ok(())
         })?;
-    }
-    if count == 0 {
-        eprintln!("gramme: nothing to export");
     }
     match source.gaps() {
         gaps if gaps.is_empty() => Ok(()),
         gaps => Err(exit_error(UNHEALTHY, format!("the export may lack acknowledged writes: {gaps}"))),
     }
+}
+
+/// Prints the values of a backup. A corrupt pack is reported, and does not prevent the others.
+fn export_backup(args: &ExportArgs, location: &Location, printer: &mut Printer<'_>) -> anyhow::Result<()> {
+    let identities = history::identities(args.backup.identity.as_deref())?;
+    let manifest = history::choose(location, &args.backup)?;
+    let _claim = ReadClaim::new(location, &manifest)?;
+    let time_ms = if args.include_expired { manifest.started_at_ms } else { unix_time().as_millis() as u64 };
+    let reader = Reader::open(location, manifest, &identities)?;
+    // This reports a wrong private key once, instead of for each pack.
+    reader.settings()?;
+    let mut expired_keys = 0;
+    let mut unreadable_packs = 0;
+    for pack in reader.packs() {
+        for row in reader.rows(pack) {
+            let Ok(row) = row.inspect_err(|error| print_stderr(&format!("gramme: {error:#}"))) else {
+                unreadable_packs += 1;
+                break;
+            };
+            if printer.is_selected(&row.key) {
+                // The backup has already resolved the conflicts of last-write-wins buckets.
+                let resolution = ConflictResolution::for_key(&row.key, true);
+                let object = Object::decode(&row.object)?
+                    .visible(resolution, TimeBounds::exact(time_ms))
+                    .unwrap_or_default();
+                expired_keys += u64::from(object.contents().next().is_none());
+                printer.print(&row.key, &object)?;
+            }
+        }
+    }
+    if expired_keys > 0 && !args.include_expired {
+        print_stderr(&format!(
+            "gramme: {expired_keys} keys have expired since the backup; to print them, add --include-expired"
+        ));
+    }
+    ensure!(
+        unreadable_packs == 0,
+        "{unreadable_packs} files could not be read for the reasons above; all other keys were printed"
+    );
+    Ok(())
 }
 
 pub(crate) fn import(args: &ImportArgs) -> anyhow::Result<()> {
@@ -218,15 +288,16 @@ pub(crate) fn import(args: &ImportArgs) -> anyhow::Result<()> {
         };
     let (target, mut batch) =
         (Target::new(&args.endpoint, args.existing, args.allow_unreachable, false)?, Batch::default());
-    let now = unix_time().as_millis() as u64;
     let mut last: Option<(Key, Object)> = None;
     for (number, text) in input.lines().enumerate() {
         let text = text?;
         if text.trim().is_empty() {
             continue;
         }
-        let line =
-            serde_json::from_str::<Line>(&text).map_err(anyhow::Error::from).and_then(|line| line.parse(now));
+        let now = unix_time().as_millis() as u64;
+        let line = serde_json::from_str::<Line>(&text)
+            .map_err(anyhow::Error::from)
+            .and_then(|line| line.parse(now, args.renew_expired));
         let (key, sibling) = match line {
             Ok(parsed) => parsed,
             Err(error) => {
@@ -285,7 +356,7 @@ mod tests {
             let line = Line::from_sibling(&key, VisibleSibling::from(&version)).expect("a value");
             let text = serde_json::to_string(&line).expect("JSON");
             let (parsed_key, other) =
-                serde_json::from_str::<Line>(&text).expect("valid JSON").parse(0).expect("valid");
+                serde_json::from_str::<Line>(&text).expect("valid JSON").parse(0, None).expect("valid");
             assert_eq!(
                 (parsed_key, &other.content, other.expires_at_ms),
                 (key.clone(), &sibling.content, sibling.expires_at_ms),
@@ -297,7 +368,8 @@ mod tests {
 
     #[test]
     fn line_requires_bucket_key_and_value() {
-        let parse = |text: &str| serde_json::from_str::<Line>(text).map_err(anyhow::Error::from)?.parse(5);
+        let parse =
+            |text: &str| serde_json::from_str::<Line>(text).map_err(anyhow::Error::from)?.parse(5, None);
         let (key, sibling) = parse(r#"{"bucket":"b","key":"k","value":{"a":1}}"#).expect("valid");
         assert_eq!(key.to_string(), "b/k");
         let content = sibling.content.expect("a value");

@@ -24,7 +24,7 @@ use gramme_admin::plan::format_size;
 use gramme_admin::rows::Row;
 use gramme_api::digest_of;
 use gramme_backup::{Base, IndexKey, Lane, LaneOutput, Location, Manifest, Settings, Writer, remove_expired};
-use gramme_config::exit::{UNHEALTHY, exit_error};
+use gramme_config::exit::{NOT_FOUND, UNHEALTHY, code, exit_error};
 use gramme_object::{ConflictResolution, Key, Object, Sibling, VisibleObject};
 use gramme_vclock::{Actor, Context as CausalContext, Dot};
 use indicatif::{ProgressBar, ProgressStyle};
@@ -46,8 +46,9 @@ pub(crate) fn run(args: &BackupArgs) -> anyhow::Result<()> {
         );
     }
     let began = Instant::now();
+    let location =
+        if args.create { Location::create(&args.location)? } else { open_existing(&args.location)? };
     let mut source = Source::start(&args.endpoint, args.partial, args.max_wait)?;
-    let location = Location::create(&args.location)?;
     let mut taken = take(args, &source, &location);
     if taken.is_err() && source.is_split() {
         print_stderr("gramme: partitions were split during the backup; restarting");
@@ -58,7 +59,9 @@ pub(crate) fn run(args: &BackupArgs) -> anyhow::Result<()> {
     let Manifest { name, keys, gaps, .. } = &manifest;
     let (bytes, added) = (format_size(manifest.bytes), format_size(manifest.added_bytes));
     let (read, seconds) = (format_size(source.bytes_read()), began.elapsed().as_secs_f64());
-    let summary = format!("{name}: {keys} keys, {bytes}; read {read} and added {added} in {seconds:.1} s\n");
+    let summary = format!(
+        "{name}: {keys} keys, {bytes}; read {read} and added {added} to {location} in {seconds:.1} s\n"
+    );
     write_stdout(summary.as_bytes())?;
     if !gaps.is_empty() {
         let message = format!(
@@ -78,6 +81,23 @@ pub(crate) fn run(args: &BackupArgs) -> anyhow::Result<()> {
         removed.iter().try_for_each(|name| write_stdout(format!("removed {name}\n").as_bytes()))?;
     }
     Ok(())
+}
+
+/// Opens a location that contains backups. A mistyped path or an unmounted disk must not count as a successful backup.
+fn open_existing(text: &str) -> anyhow::Result<Location> {
+    match Location::open(text) {
+        Ok(location) if !location.names()?.is_empty() => return Ok(location),
+        Err(error) if code(&error, false) != NOT_FOUND => return Err(error),
+        _ => {}
+    }
+    let advice = match text {
+        "list" | "verify" => format!("To {text} backups, run `gramme backup LOCATION --{text}`"),
+        _ => "Check the path, or add --create to start a new location".to_owned(),
+    };
+    Err(exit_error(
+        NOT_FOUND,
+        format!("the location '{text}' contains no earlier backup; nothing was written. {advice}"),
+    ))
 }
 
 /// Copies the cluster to a new backup in `location`.

@@ -9,7 +9,7 @@ use std::time::Duration;
 use anyhow::ensure;
 use gramme_admin::backup::{Existing, Outcome, RejectedKey, RestoreResponse};
 use gramme_admin::rows::Row;
-use gramme_backup::{Location, Manifest, Pack, Reader};
+use gramme_backup::{Location, Manifest, Pack, ReadClaim, Reader};
 use gramme_config::exit::{NOT_FOUND, REJECTED, exit_error};
 
 use super::properties::Differences;
@@ -73,6 +73,12 @@ impl Totals {
         if existing == Existing::KeepBoth && self.outcomes.contains_key(&Outcome::Skipped) {
             print_stderr(
                 "gramme: keys in buckets without siblings cannot keep both values; see --existing replace",
+            );
+        }
+        if self.outcomes.contains_key(&Outcome::Expired) {
+            print_stderr(
+                "gramme: `gramme import --renew-expired 1d` can write expired values. To read them from a backup, run \
+                 `gramme export --backup LOCATION --include-expired`",
             );
         }
         Ok(())
@@ -177,19 +183,12 @@ fn request(path: String, body: Vec<u8>) -> HttpRequest<'static> {
 }
 
 pub(crate) fn run(args: &RestoreArgs) -> anyhow::Result<()> {
-    let (location, identities) =
-        (Location::open(&args.location)?, history::identities(args.identity.as_deref())?);
-    let reader = Reader::open(&location, history::choose(&location, args)?, &identities)?;
-    let (manifest, settings) = (reader.manifest(), reader.settings()?);
-    let Manifest { name, cluster, gaps, .. } = manifest;
-    print_stderr(&format!(
-        "backup {name} of cluster '{}', finished {}",
-        cluster.name,
-        history::finished(manifest)
-    ));
-    if !gaps.is_empty() {
-        print_stderr(&format!("gramme: this backup is incomplete: {gaps}"));
-    }
+    let location = Location::open(&args.location)?;
+    let identities = history::identities(args.backup.identity.as_deref())?;
+    let manifest = &history::choose(&location, &args.backup)?;
+    let mut claim = ReadClaim::new(&location, manifest)?;
+    let reader = Reader::open(&location, manifest.clone(), &identities)?;
+    let settings = reader.settings()?;
     let lacks = |what: &str| {
         let advice =
             format!("run `gramme backup {location} --list`, and choose an earlier one with --name or --at");
@@ -216,7 +215,15 @@ pub(crate) fn run(args: &RestoreArgs) -> anyhow::Result<()> {
     // Indexes come before the keys, so that the nodes index each key as they store it, and need no second scan.
     let lacks_indexes = sets_properties && !indexes::restore(&target.client, &missing_indexes)?;
     let totals =
-        if selection.no_keys { Totals::default() } else { restore_keys(&reader, &target, selection)? };
+        if selection.no_keys { Ok(Totals::default()) } else { restore_keys(&reader, &target, selection) };
+    if !args.dry_run && !totals.as_ref().is_ok_and(|totals| totals.check().is_ok()) {
+        claim.persist();
+        print_stderr(&format!(
+            "gramme: to repeat this restore, choose the same backup with --name {}",
+            manifest.name
+        ));
+    }
+    let totals = totals?;
     totals.print(args.existing, args.dry_run)?;
     differences.report(args.properties, args.dry_run)?;
     indexes::report(&missing_indexes, args.properties, args.dry_run)?;

@@ -5,6 +5,7 @@
 //! increments, retention and damaged files in detail.
 
 mod drill;
+mod faulty_proxy;
 mod on_demand;
 
 use std::io::{BufRead, BufReader, Read, Write};
@@ -18,7 +19,7 @@ use anyhow::{Context, ensure};
 use gramme_testkit::http::HttpClient;
 use gramme_testkit::programs::text;
 use gramme_testkit::proxy::PathFaults;
-use gramme_testkit::redis::RawClient;
+use gramme_testkit::redis::{RawClient, set_strict_keys};
 use gramme_testkit::{TestCluster, supervise, wait_for};
 
 const KEYS: usize = 600;
@@ -38,7 +39,7 @@ fn backups_under_load_and_with_nodes_down_are_restored() -> anyhow::Result<()> {
     let before = fill(&cluster)?;
     let directory = tempfile::tempdir()?;
     let backup = text(directory.path());
-    let written = while_writing(&cluster, || cluster.run(&["backup", &backup]).map(drop))?;
+    let written = while_writing(&cluster, || cluster.run(&["backup", "--create", &backup]).map(drop))?;
     delete_concurrent_keys(&cluster, written)?;
     cluster.kill(2)?;
     let node = cluster.http(0);
@@ -46,7 +47,7 @@ fn backups_under_load_and_with_nodes_down_are_restored() -> anyhow::Result<()> {
     node.put("/buckets/late/keys/one", &[], b"written later")?.assert_status(204)?;
     node.send("DELETE", "/buckets/all/keys/7", &[], &[])?.assert_status(204)?;
     // The exit code reports that a node did not respond.
-    run_incomplete_backup(&cluster, &["backup", &backup, "--keep", "1ms", "--max-wait", "1s"])?;
+    run_incomplete_backup(&cluster, &["backup", &backup, "--keep", "1msec", "--max-wait", "1s"])?;
     // An incomplete backup neither removes nor hides a complete one.
     let listed: serde_json::Value =
         serde_json::from_str(&cluster.run(&["backup", &backup, "--list", "--json"])?)?;
@@ -55,11 +56,15 @@ fn backups_under_load_and_with_nodes_down_are_restored() -> anyhow::Result<()> {
         listed[1]["added_bytes"].as_u64() < listed[0]["bytes"].as_u64().map(|bytes| bytes / 4),
         "{listed}"
     );
-    expect(&cluster, &["restore", &backup, "--bucket", "late", "--dry-run"], 1, "ignoring 1 later backups")?;
+    let complete = listed[0]["name"].as_str().context("no name")?;
+    let restore = ["restore", &backup, "--bucket", "some", "--dry-run", "--name", complete];
+    expect(&cluster, &restore[..5], 4, &format!("choose it with --name {complete}"))?;
+    expect(&cluster, &restore, 0, "3 unchanged")?;
+    expect(&cluster, &["export", "--backup", &backup], 4, "add --allow-incomplete")?;
     expect(&cluster, &["backup", &backup, "--verify"], 0, "the backup is incomplete: n3 did not respond")?;
     cluster.kill(1)?;
     let rest = directory.path().join("rest");
-    run_incomplete_backup(&cluster, &["backup", "--partial", &text(&rest)])?;
+    run_incomplete_backup(&cluster, &["backup", "--create", "--partial", &text(&rest)])?;
     expect(&cluster, &["restore", &text(&rest), "--all"], 4, "add --allow-incomplete")?;
     for saved in [backup, text(&rest)] {
         restore_and_check(&saved, &before, written)?;
@@ -88,7 +93,7 @@ fn users_are_restored() -> anyhow::Result<()> {
     };
     let old_admin = old.admin(0, &["user", "add", "ada", "--role", "admin"])?;
     as_user(&old, &old_admin, &["put", "carts/1", "full"], true, "")?;
-    as_user(&old, &old_admin, &["backup", &saved], true, "1 keys")?;
+    as_user(&old, &old_admin, &["backup", "--create", &saved], true, "1 keys")?;
     let app = old.admin(0, &["user", "add", "app", "--role", "write", "--bucket", "carts"])?;
     as_user(&old, &app, &["backup", &saved], false, "may only write carts")?;
     // An incremental backup must include the new user, although no partition has changed.
@@ -232,7 +237,7 @@ fn restore_changes_only_selected_keys() -> anyhow::Result<()> {
     ["b/deleted", "b/changed", "other/deleted"]
         .iter()
         .try_for_each(|key| cluster.run(&["put", key, "old"]).map(drop))?;
-    cluster.run(&["backup", &saved])?;
+    cluster.run(&["backup", "--create", &saved])?;
     ensure!(cluster.run(&["last-backup"])?.contains(" ago"));
     cluster.run(&["props", "--type", "redis", "0", "ttl=never"])?;
     redis.expect("DEL session user:2\nHSET user:1 spam yes", ":2|:1|")?;
@@ -255,6 +260,52 @@ fn restore_changes_only_selected_keys() -> anyhow::Result<()> {
     restore("--db 0 --no-keys --properties", 0, "set the properties of /types/redis/buckets/0: ttl=86400")?;
     redis.expect("EXISTS session\nSET new 1\nPERSIST new", ":0|+OK|:1|")?;
     damage_is_reported_and_repaired(&cluster, &saved)
+}
+
+#[test]
+fn mistyped_arguments_neither_take_nor_remove_backup() -> anyhow::Result<()> {
+    supervise!();
+    let cluster = TestCluster::start(1)?;
+    let directory = tempfile::tempdir()?;
+    let empty = text(directory.path());
+    let missing = format!("{empty}/missing");
+    expect(&cluster, &["backup", &missing], 1, "add --create")?;
+    expect(&cluster, &["backup", &empty], 1, "add --create")?;
+    expect(&cluster, &["backup", "verify"], 1, "gramme backup LOCATION --verify")?;
+    expect(&cluster, &["backup", "s3:backups/shop", "--create"], 2, "s3://BUCKET/PATH")?;
+    expect(&cluster, &["backup", &missing, "--create", "--keep", "1m"], 2, "3months")?;
+    ensure!(std::fs::read_dir(&empty)?.count() == 0);
+    expect(&cluster, &["last-backup"], 0, "none")?;
+    expect(&cluster, &["backup", &missing, "--create", "--keep", "3months"], 0, &missing).map(drop)
+}
+
+#[test]
+fn expired_values_are_recovered_from_backup() -> anyhow::Result<()> {
+    supervise!();
+    let cluster = TestCluster::start(1)?;
+    let saved = text(&cluster.state.path().join("saved"));
+    let mut redis = RawClient::connect(cluster.redis(0))?;
+    set_strict_keys(&cluster.http(0), "lock")?;
+    // On a slow machine, the values can expire before the backup starts.
+    for ttl in [2, 8, 32] {
+        redis.query(&format!("SET kept 1\nSET lock me EX {ttl}\nHSET cart pear 2\nEXPIRE cart {ttl}"))?;
+        cluster.run(&["put", "b/k", "v", "--expires", &format!("{ttl}s")])?;
+        if cluster.run(&["backup", &saved, "--create"])?.contains(": 4 keys") {
+            break;
+        }
+    }
+    wait_for("the values expire", || cluster.run(&["export"]).is_ok_and(|lines| lines.lines().count() == 1))?;
+    expect(&cluster, &["restore", &saved, "--all"], 0, "--include-expired")?;
+    expect(&cluster, &["export", "--backup", &saved], 0, "3 keys have expired")?;
+    expect(&cluster, &["export", "--at", "1h"], 2, "--backup")?;
+
+    let file = format!("{saved}.jsonl");
+    std::fs::write(&file, cluster.run(&["export", "--backup", &saved, "--include-expired"])?)?;
+    expect(&cluster, &["import", &file], 0, "3 expired")?;
+    expect(&cluster, &["import", &file, "--renew-expired", "1d"], 0, "3 keys written")?;
+    redis.expect("GET lock\nHGET cart pear\nPERSIST cart\nTTL kept", "$2|me|$1|2|:1|:-1|")?;
+    ensure!(std::fs::read_dir(format!("{saved}/pending"))?.count() == 0, "a claim remains");
+    Ok(())
 }
 
 /// The latency of a backup's connections must not move its recorded finish time past the exit of the command.
@@ -280,7 +331,7 @@ fn backup_over_slow_link_has_finished_when_command_exits() -> anyhow::Result<()>
         }
     });
     cluster.run(&["put", "b/key", "value"])?;
-    cluster.run(&["backup", &saved, "--endpoint", &endpoint])?;
+    cluster.run(&["backup", "--create", &saved, "--endpoint", &endpoint])?;
     expect(&cluster, &["restore", &saved, "--dry-run", "--at", "0s"], 0, "1 unchanged").map(drop)
 }
 
@@ -290,7 +341,7 @@ fn backup_and_restore_follow_properties_and_siblings() -> anyhow::Result<()> {
     supervise!();
     let mut cluster = TestCluster::start(1)?;
     let (node, saved) = (cluster.http(0), text(&cluster.state.path().join("saved")));
-    expect(&cluster, &["backup", &saved], 0, ": 0 keys")?;
+    expect(&cluster, &["backup", "--create", &saved], 0, ": 0 keys")?;
     expect(&cluster, &["restore", &saved, "--properties", "--users"], 1, "this backup has no keys")?;
 
     cluster.run(&["put", "hidden/deleted", "one"])?;
@@ -332,10 +383,11 @@ fn damage_is_reported_and_repaired(cluster: &TestCluster, saved: &str) -> anyhow
     *bytes.last_mut().context("the pack is empty")? ^= 1;
     std::fs::write(&file, bytes)?;
     expect(cluster, &["restore", saved, "--all", "--dry-run"], 4, "is corrupt")?;
+    expect(cluster, &["export", "--backup", saved], 4, "all other keys were printed")?;
     expect(cluster, &["backup", saved, "--verify"], 4, "take a backup with --full")?;
-    expect(cluster, &["backup", saved, "--full", "--keep", "1ms"], 0, "keys")?;
+    expect(cluster, &["backup", saved, "--full", "--keep", "1msec"], 0, "keys")?;
     // The damaged backup is still needed to go back one millisecond, but not after another one.
-    expect(cluster, &["backup", saved, "--keep", "1ms"], 0, "removed")?;
+    expect(cluster, &["backup", saved, "--keep", "1msec"], 0, "removed")?;
     cluster.run(&["backup", saved, "--verify"]).map(drop)
 }
 
@@ -349,7 +401,7 @@ fn restore_loses_to_unseen_writes() -> anyhow::Result<()> {
     let (mut near, mut far) = (RawClient::connect(cluster.redis(0))?, RawClient::connect(cluster.redis(2))?);
     near.expect("SET string old\nHSET hash f old\nSET untouched old", "+OK|:1|+OK|")?;
     cluster.http(0).put(lww, &[], b"old")?.assert_status(204)?;
-    cluster.run(&["backup", &saved])?;
+    cluster.run(&["backup", "--create", &saved])?;
     near.expect("DEL string hash untouched", ":3|")?;
     cluster.http(0).send("DELETE", &format!("{lww}?w=all"), &[], &[])?.assert_status(204)?;
     wait_for("the keys are deleted everywhere", || {

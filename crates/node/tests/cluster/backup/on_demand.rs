@@ -3,6 +3,7 @@
 use std::net::TcpStream;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
+use std::sync::mpsc;
 
 use anyhow::{Context, ensure};
 use gramme_testkit::ports::free_port;
@@ -13,6 +14,7 @@ use xtask::run::output;
 use xtask::tools::Tool;
 
 use super::drill;
+use super::faulty_proxy::{self, Fault};
 
 const SEAWEEDFS: Tool = Tool::Conda { program: "weed", package: "seaweedfs=4.18" };
 const RCLONE: Tool = Tool::Conda { program: "rclone", package: "rclone=1.73.3" };
@@ -23,6 +25,7 @@ const LOCATION: &str = "s3://backups/shop";
 /// A running S3 server with the bucket `backups`.
 struct Server {
     process: Child,
+    port: u16,
     environment: Vec<(String, String)>,
 }
 
@@ -35,7 +38,7 @@ impl Server {
         ];
         let environment = variables.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
         let process = command.envs(variables).stdout(Stdio::null()).stderr(Stdio::null()).spawn()?;
-        let server = Self { process, environment };
+        let server = Self { process, port, environment };
         wait_for("the S3 server listens", || TcpStream::connect(("127.0.0.1", port)).is_ok())?;
         Ok(server)
     }
@@ -97,6 +100,81 @@ fn flushed_database_is_restored_from_s3() -> anyhow::Result<()> {
     drill::run(LOCATION, server.environment.clone())
 }
 
+#[test]
+fn backups_survive_faults_of_service() -> anyhow::Result<()> {
+    supervise!();
+    let cluster = TestCluster::start(1)?;
+    let directory = tempfile::tempdir()?;
+    let server = Server::seaweedfs(directory.path())?;
+    let mut shell = drill::shell(&cluster, server.environment.clone());
+    let mut expect = |proxy: &str, command: &str, part: &str| {
+        let printed = shell.run_command(&format!(
+            "AWS_ENDPOINT_URL={proxy} gramme {command} {LOCATION} && echo succeeded"
+        ))?;
+        ensure!(printed.contains(part) && printed.contains("succeeded"), "{command}: {printed}");
+        Ok(())
+    };
+    let fail_always = |is_affected: fn(&str) -> bool, status, code| {
+        faulty_proxy::start(server.port, move |head| is_affected(head).then_some(Fault::Reject(status, code)))
+    };
+    let fail_first = |part: &'static str, mut faults: Vec<Fault>| {
+        faulty_proxy::start(server.port, move |head| faults.pop_if(|_| head.contains(part)))
+    };
+    cluster.run(&["put", "b/k", "v"])?;
+
+    let object_lock = fail_always(
+        |head| head.starts_with("put") && !head.contains("x-amz-checksum-"),
+        400,
+        "InvalidRequest",
+    )?;
+    expect(&object_lock, "backup --create", "1 keys")?;
+    let no_checksums = fail_always(|head| head.contains("x-amz-checksum-"), 501, "NotImplemented")?;
+    expect(&no_checksums, "backup", "1 keys")?;
+    let no_bulk_deletes = fail_always(|head| head.starts_with("post"), 400, "NotImplemented")?;
+    expect(&no_bulk_deletes, "backup --keep 1msec", "removed")?;
+    let temporary =
+        vec![Fault::Reject(400, "RequestTimeout"), Fault::Reject(409, "OperationAborted"), Fault::Truncate];
+    expect(&fail_first(".settings ", temporary)?, "backup", "retrying")?;
+    expect(&fail_first("list-type", vec![Fault::Reject(503, "SlowDown"); 12])?, "backup", "SlowDown")?;
+    expect(&fail_first(".rows ", vec![Fault::Truncate, Fault::Stall])?, "restore --all", "1 unchanged")?;
+    let read_only = fail_always(|head| !head.starts_with("get"), 403, "AccessDenied")?;
+    expect(&read_only, "restore --all", "could remove")
+}
+
+#[test]
+fn schedule_keeps_backup_that_is_being_restored() -> anyhow::Result<()> {
+    supervise!();
+    let cluster = TestCluster::start(1)?;
+    let directory = tempfile::tempdir()?;
+    let server = Server::seaweedfs(directory.path())?;
+    let mut shell = drill::shell(&cluster, server.environment.clone());
+    shell.run_command(&format!(
+        "gramme put b/k v && gramme backup {LOCATION} --create && gramme delete b/k"
+    ))?;
+    let (report_pause, paused) = mpsc::channel();
+    let (resume, resumed) = mpsc::channel::<()>();
+    let proxy = faulty_proxy::start(server.port, move |head| {
+        if head.contains(".rows ") {
+            report_pause.send(()).ok()?;
+            resumed.recv().ok()?;
+        }
+        None
+    })?;
+    let mut restore = cluster.command();
+    restore
+        .args(["restore", LOCATION, "--all"])
+        .envs(server.environment.clone())
+        .env("AWS_ENDPOINT_URL", proxy);
+    let mut restore = restore.spawn()?;
+    wait_for("the restore reads a pack", || paused.try_recv().is_ok())?;
+    let backup = format!("gramme backup {LOCATION} --keep 1msec");
+    let printed = shell.run_command(&format!("{backup} && {backup}"))?;
+    drop(resume);
+    ensure!(restore.wait()?.success() && printed.contains("keeping"), "{printed}");
+    ensure!(cluster.run(&["get", "b/k"])? == "v");
+    Ok(())
+}
+
 /// Prints the sizes of a full and an incremental backup over TLS, and checks retention and configuration errors.
 #[test]
 fn increment_is_small() -> anyhow::Result<()> {
@@ -119,7 +197,7 @@ fn increment_is_small() -> anyhow::Result<()> {
         })
     };
     shell.run_command("age-keygen -o backup.key")?;
-    let backup = format!("gramme backup {LOCATION} --recipient $(age-keygen -y backup.key)");
+    let backup = format!("gramme backup {LOCATION} --create --recipient $(age-keygen -y backup.key)");
     for keys in [KEYS, KEYS / 50] {
         write(keys)?;
         print!("{}", shell.run_command(&backup)?);
@@ -131,7 +209,7 @@ fn increment_is_small() -> anyhow::Result<()> {
     ensure!(added(1)? * 10 <= added(0)?);
 
     for (command, expected) in [
-        (format!("{backup} --full --keep 1ms"), "removed"),
+        (format!("{backup} --full --keep 1msec"), "removed"),
         (
             format!("gramme backup {LOCATION} --verify --identity backup.key"),
             "100000 keys; all files are intact",

@@ -194,7 +194,7 @@ fn over_http(dev: &TestCluster) -> anyhow::Result<()> {
 /// Checks that values and expiry times are restored from a backup and from an export.
 fn backup_and_export(dev: &TestCluster) -> anyhow::Result<()> {
     let (backup, export) = (dev.state.path().join("backup"), dev.state.path().join("export"));
-    dev.run(&["backup", text(&backup)?])?;
+    dev.run(&["backup", "--create", text(&backup)?])?;
     std::fs::write(&export, dev.run(&["export"])?)?;
     let (mut client, reads) = (
         RawClient::connect(dev.redis(0))?,
