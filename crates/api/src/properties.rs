@@ -20,7 +20,7 @@ pub const BACKGROUND: &str = "background";
 /// The highest rate limit for background work that an operator can set, in MiB per second.
 pub const MAX_BACKGROUND_MIB_PER_SEC: u32 = 1 << 14;
 /// The name of the built-in bucket type that resolves conflicts by last-writer-wins.
-pub const LWW_TYPE: &str = "lww";
+pub const LWW_TYPE: &str = gramme_object::BucketType::Lww.name();
 
 /// The durability that a write must reach before it is acknowledged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,7 +1,7 @@
 //! The property `strict_keys`, which selects the keys of a Redis database that are linearizable.
 //!
 //! A name that matches a pattern refers to the key in the bucket of the same name in the type `strict`. Only the
-//! Redis interface needs the patterns, so they are not part of the `BucketProperties` that every request copies.
+//! keys of databases need the patterns, so they are not part of the `BucketProperties` that every request copies.
 
 use std::fmt;
 use std::str::FromStr;
@@ -9,14 +9,12 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use gramme_base::{Codec, DecodeError};
-use gramme_object::{REDIS_TYPE, STRICT_TYPE, limits};
+pub use gramme_object::REDIS_DATABASES;
+use gramme_object::{Key, REDIS_TYPE, STRICT_TYPE, limits};
 use gramme_resp::{Pattern, PatternTooLong};
 
 use crate::properties::Scope;
 
-/// The names of the buckets of type `redis` that back the 16 Redis databases.
-pub const REDIS_DATABASES: [&str; 16] =
-    ["0", "1", "2", "3", "4", "5", "6", "7", "8", "9", "10", "11", "12", "13", "14", "15"];
 /// The name of the property that holds a Redis database's [`KeyPatterns`].
 pub const STRICT_KEYS: &str = "strict_keys";
 
@@ -129,6 +127,14 @@ impl StrictKeys {
     #[must_use]
     pub const fn of_type(&self) -> Option<&KeyPatterns> {
         self.inherited.as_ref()
+    }
+
+    /// Returns `true` if `key` is in a database, but its name refers to the key of the other bucket type.
+    #[must_use]
+    pub fn is_hidden(&self, key: &Key) -> bool {
+        key.is_crdt()
+            && Self::database(key.bucket())
+                .is_some_and(|database| self.bucket_type(database, key.key()) != key.bucket_type())
     }
 
     /// Returns the bucket type that stores the key `name` of the database with the given number.

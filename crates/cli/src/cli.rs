@@ -3,6 +3,7 @@
 mod backup;
 mod index;
 mod keys;
+mod names;
 mod time;
 
 use std::path::PathBuf;
@@ -17,6 +18,7 @@ pub(crate) use crate::endpoint::Endpoint;
 pub(crate) use backup::*;
 pub(crate) use index::*;
 pub(crate) use keys::*;
+pub(crate) use names::{BucketKey, KeyName, TypeArg};
 pub(crate) use time::parse_duration;
 
 /// Gramme: a distributed, leaderless key-value store
@@ -99,7 +101,7 @@ pub(crate) enum Command {
     ///
     /// Needs the role read.
     Keys(KeysArgs),
-    /// List the buckets that contain keys, one per line. This scans all data in the cluster
+    /// List the buckets that contain keys, one per line with a tab and its type. This scans all data in the cluster
     ///
     /// Needs the role read, without a restriction to buckets.
     Buckets(BucketsArgs),

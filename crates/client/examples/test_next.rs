@@ -6,7 +6,7 @@
 use std::path::Path;
 
 use anyhow::Context;
-use gramme_client::{Client, Command, Config};
+use gramme_client::{BucketType, Client, Command, Config};
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> anyhow::Result<()> {
@@ -16,7 +16,7 @@ async fn main() -> anyhow::Result<()> {
         Ok(_) => println!("stored"),
         Err(error) => println!("{error}"),
     }
-    match client.typed_bucket("redis", "0").execute("next", [Command::TestNext]).await {
+    match client.typed_bucket(BucketType::Redis, "0").execute("next", [Command::TestNext]).await {
         Ok(response) => println!("{:?}", response.replies()),
         Err(error) => println!("{error}"),
     }

@@ -8,7 +8,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
-use gramme_client::{Client, Config};
+use gramme_client::{BucketType, Client, Config};
 use tokio::task::JoinSet;
 
 const KEYS: usize = 20;
@@ -16,8 +16,10 @@ const PUTS_PER_KEY: usize = 100;
 
 /// Overwrites one key at random intervals, and returns the delay of its watcher for each put.
 async fn measure(writer: Client, watcher: Client, key: String) -> anyhow::Result<Vec<u64>> {
-    let (bucket, mut watch) =
-        (writer.typed_bucket("lww", "watched"), watcher.typed_bucket("lww", "watched").watch(&key));
+    let (bucket, mut watch) = (
+        writer.typed_bucket(BucketType::Lww, "watched"),
+        watcher.typed_bucket(BucketType::Lww, "watched").watch(&key),
+    );
     watch.next().await?;
     let mut delays = Vec::new();
     for number in 0..PUTS_PER_KEY {

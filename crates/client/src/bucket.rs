@@ -6,8 +6,8 @@ use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use gramme_object::{
-    Command, CommandError, Content, EncodedView, Expiry, Key, Reply, STRICT_TYPE, Score, Value,
-    VisibleObject, WriteOp, limits, parse_integer,
+    BucketType, Command, CommandError, Content, EncodedView, Expiry, Key, Reply, Score, Value, VisibleObject,
+    WriteOp, limits, parse_integer,
 };
 use gramme_quorum::{GetOptions, PutError, PutOptions, Quorum};
 use gramme_router::Operation;
@@ -38,13 +38,14 @@ pub(crate) type RequestFuture<'a, T> = Pin<Box<dyn Future<Output = Result<T, Err
 #[derive(Clone, Debug)]
 pub struct Bucket {
     pub(crate) client: Client,
-    pub(crate) bucket_type: String,
+    /// The type, or `None` if the application has not stated one.
+    pub(crate) bucket_type: Option<BucketType>,
     pub(crate) name: Bytes,
     session: Option<Session>,
 }
 
 impl Bucket {
-    pub(crate) const fn new(client: Client, bucket_type: String, name: Bytes) -> Self {
+    pub(crate) const fn new(client: Client, bucket_type: Option<BucketType>, name: Bytes) -> Self {
         Self { client, bucket_type, name, session: None }
     }
 
@@ -57,7 +58,10 @@ impl Bucket {
     /// Has no effect on a bucket of type `strict`, whose reads always return the latest write.
     #[must_use]
     pub fn with_session(&self, session: &Session) -> Self {
-        Self { session: (self.bucket_type != STRICT_TYPE).then(|| session.clone()), ..self.clone() }
+        Self {
+            session: (self.bucket_type != Some(BucketType::Strict)).then(|| session.clone()),
+            ..self.clone()
+        }
     }
 
     /// Creates a request that reads `key`.
@@ -147,7 +151,8 @@ impl Bucket {
     }
 
     pub(crate) fn key(&self, key: &Bytes) -> Result<Key, Error> {
-        Ok(Key::new(&self.bucket_type, &self.name, key)?)
+        let bucket_type = self.bucket_type.map_or_else(|| BucketType::default_for(&self.name), Ok)?;
+        Ok(Key::new(bucket_type.name(), &self.name, key)?)
     }
 }
 
@@ -158,7 +163,7 @@ impl Bucket {
 ///
 /// ```no_run
 /// # async fn example(client: gramme_client::Client) -> Result<(), gramme_client::Error> {
-/// let shop = client.typed_bucket("redis", "0");
+/// let shop = client.typed_bucket(gramme_client::BucketType::Redis, "0");
 /// shop.increment("views", 1).await?;
 /// shop.add_members("cart:ann", ["apple", "pear"]).await?;
 /// assert_eq!(shop.members("cart:ann").await?.len(), 2);

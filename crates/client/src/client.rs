@@ -28,6 +28,7 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use self::put::{NodeClocks, depends_on_value};
+use crate::BucketType;
 use crate::bucket::Bucket;
 use crate::connections::Connections;
 use crate::error::{ConnectError, Error};
@@ -224,15 +225,19 @@ impl Client {
     }
 
     /// Returns a handle to a bucket of type `default`, which keeps concurrent writes as siblings.
+    ///
+    /// Its requests fail if `name` is `0` to `15`, because these are also Redis databases. Use [`Self::typed_bucket`] for them.
     #[must_use]
     pub fn bucket(&self, name: impl AsRef<[u8]>) -> Bucket {
-        self.typed_bucket("default", name)
+        Bucket::new(self.clone(), None, Bytes::copy_from_slice(name.as_ref()))
     }
 
-    /// Returns a handle to a bucket of the given type, such as `lww`.
+    /// Returns a handle to a bucket of the given type.
+    ///
+    /// The strict keys of a Redis database need [`BucketType::Strict`]. With [`BucketType::Redis`], requests for them fail.
     #[must_use]
-    pub fn typed_bucket(&self, bucket_type: &str, name: impl AsRef<[u8]>) -> Bucket {
-        Bucket::new(self.clone(), bucket_type.to_owned(), Bytes::copy_from_slice(name.as_ref()))
+    pub fn typed_bucket(&self, bucket_type: BucketType, name: impl AsRef<[u8]>) -> Bucket {
+        Bucket::new(self.clone(), Some(bucket_type), Bytes::copy_from_slice(name.as_ref()))
     }
 
     /// Returns the name of the cluster.

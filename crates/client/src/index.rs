@@ -12,6 +12,7 @@ use gramme_quorum::GetError;
 use gramme_router::Operation;
 use gramme_wire::{ClientMessage, client};
 
+use crate::BucketType;
 use crate::bucket::{Bucket, RequestFuture, decode, duration, millis, to_bytes};
 use crate::error::Error;
 use crate::operand::{Operand, OperandRange};
@@ -40,7 +41,7 @@ impl Bucket {
     /// ```
     pub fn index(&self, name: &str) -> IndexQuery {
         let index = IndexName {
-            bucket_type: self.bucket_type.clone(),
+            bucket_type: self.bucket_type.unwrap_or(BucketType::Default).name().to_owned(),
             bucket: self.name.clone(),
             name: name.to_owned(),
         };

@@ -20,8 +20,9 @@ pub use error::{ConnectError, Error};
 pub use gramme_base::{ClusterVersion, NodeId};
 pub use gramme_index::FieldValue;
 pub use gramme_object::{
-    BitField, BitOperation, Command, CommandError, Content, ContentError, Expiry, Key, KeyError, MemberRange,
-    MutationError, NameBound, Overflow, PreconditionFailed, Reply, Score, ScoreBound, ScoreCondition,
+    BitField, BitOperation, BucketType, Command, CommandError, Content, ContentError, Expiry, Key, KeyError,
+    MemberRange, MutationError, NameBound, Overflow, PreconditionFailed, Reply, Score, ScoreBound,
+    ScoreCondition,
 };
 pub use gramme_quorum::{
     ContextError, GetError, Interruption, NamedNode, PutError, Quorum, QuorumError, QuorumNotMet, Receipt,

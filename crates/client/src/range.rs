@@ -21,7 +21,7 @@ impl Bucket {
     ///
     /// ```no_run
     /// # async fn example(client: gramme_client::Client) -> Result<(), gramme_client::Error> {
-    /// let newest = client.typed_bucket("grouped", "orders").range("ann/").reverse().limit(50);
+    /// let newest = client.typed_bucket(gramme_client::BucketType::Grouped, "orders").range("ann/").reverse().limit(50);
     /// let page = newest.clone().await?;
     /// if let Some(next) = page.next {
     ///     let older = newest.after(next).await?;

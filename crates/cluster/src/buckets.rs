@@ -234,9 +234,7 @@ impl Buckets {
 
     /// Returns `true` if `key` is a plain Redis key whose name refers to a strict key instead.
     pub fn has_strict_twin(&self, key: &Key) -> bool {
-        key.is_crdt()
-            && !key.is_strict()
-            && self.strict_keys.of_bucket(key.bucket()).is_some_and(|patterns| patterns.matches(key.key()))
+        !key.is_strict() && self.strict_keys.is_hidden(key)
     }
 
     /// Returns the rate limit for background work that an operator has set for all nodes, in MiB per second.

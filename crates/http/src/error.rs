@@ -208,6 +208,7 @@ impl From<GetError> for HttpError {
             | GetError::InvalidQuorum(_)
             | GetError::InvalidQuery(_)
             | GetError::StaleCursor
+            | GetError::KeyIsStrict
             | GetError::UnknownType(_)
             | GetError::Context(_) => Self::bad_request(code, message),
             GetError::UnknownIndex(_) => Self::new(StatusCode::NOT_FOUND, code, message),

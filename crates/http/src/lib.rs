@@ -92,7 +92,7 @@ async fn route(context: &RequestContext, parts: &Parts, body: &mut Body) -> Resu
         // Some load balancers use `OPTIONS` as a health check.
         return admin::get(&context.handle, Page::Readyz, &parts.headers).await;
     }
-    let resource = path::parse(parts.uri.path())?;
+    let mut resource = path::parse(parts.uri.path())?;
     let signed = context.local_admin.verify(parts);
     let user = auth::check(context, parts, &resource, signed.is_some()).await?;
     // This follows authentication, which gives the client more time to finish sending a rejected body.
@@ -103,6 +103,9 @@ async fn route(context: &RequestContext, parts: &Parts, body: &mut Body) -> Resu
     }
     let user_handle = user.map(|user| context.handle.for_client(ClientId::User(user)));
     let handle = user_handle.as_ref().unwrap_or(&context.handle);
+    if let Resource::Object(name) | Resource::Explain(name) = &mut resource {
+        object::resolve_strict_name(handle, name, parts)?;
+    }
     if let Some(wait_ms) = watch::wait_ms(parts, &resource)? {
         return Box::pin(watch::get(context, handle, &resource, parts, wait_ms)).await;
     }

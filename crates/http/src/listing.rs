@@ -5,14 +5,15 @@
 //! exception: they are stored together and read in order.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use axum_core::body::Body;
 use axum_core::response::Response;
 use bytes::Bytes;
 use gramme_admin::sanitize::encode_segment;
-use gramme_api::ClientListKeys;
-use gramme_object::{GROUPED_TYPE, Key, Precondition, limits};
+use gramme_api::{ClientListKeys, StrictKeys};
+use gramme_object::{GROUPED_TYPE, Key, Precondition, STRICT_TYPE, limits};
 use gramme_quorum::GetError;
 use gramme_runtime::driver::Handle;
 use gramme_runtime::requests::{self, RequestError};
@@ -86,13 +87,21 @@ pub(crate) async fn keys(
         }
         Ok(page) => Source::Group(page),
         Err(error) if is_paged => return Err(error),
-        Err(_) => Source::All(ClientListKeys {
-            bucket_type,
-            bucket: name,
-            after: None,
-            limit: PAGE_ROWS,
-            timeout_ms: params.get.timeout_ms,
-        }),
+        Err(_) => {
+            let patterns =
+                handle.shared.strict_keys_for(&bucket_type, &bucket.bucket).map_err(RequestError::Get)?;
+            let timeout_ms = params.get.timeout_ms;
+            Source::All {
+                query: ClientListKeys {
+                    bucket_type,
+                    bucket: name,
+                    after: None,
+                    limit: PAGE_ROWS,
+                    timeout_ms,
+                },
+                patterns: patterns.filter(|patterns| patterns.of_bucket(&bucket.bucket).is_some()),
+            }
+        }
     };
     let (handle, mut writer) = (handle.clone(), ListingWriter::new(is_stream));
     // Read the first page before responding, so that an error can still set the status.
@@ -116,7 +125,11 @@ pub(crate) async fn keys(
 /// The request that fetches the next page of a key listing.
 #[derive(Clone)]
 enum Source {
-    All(ClientListKeys),
+    All {
+        query: ClientListKeys,
+        /// The patterns, if the bucket is a Redis database with strict keys. Those keys are listed after the others.
+        patterns: Option<Arc<StrictKeys>>,
+    },
     Group(RangeQuery),
 }
 
@@ -152,12 +165,19 @@ impl Source {
 
     async fn read(self, handle: &Handle) -> Result<(Vec<Key>, Option<Self>), RequestError> {
         match self {
-            Self::All(query) => {
-                let page = requests::keys_page(handle, query.clone()).await?;
-                Ok((
-                    page.keys,
-                    page.next.map(|next| Self::All(ClientListKeys { after: Some(next), ..query })),
-                ))
+            Self::All { mut query, patterns } => {
+                let mut page = requests::keys_page(handle, query.clone()).await?;
+                if let Some(patterns) = &patterns {
+                    page.keys.retain(|key| !patterns.is_hidden(key));
+                }
+                query.after = page.next;
+                if query.after.is_none() {
+                    if patterns.is_none() || query.bucket_type == STRICT_TYPE {
+                        return Ok((page.keys, None));
+                    }
+                    STRICT_TYPE.clone_into(&mut query.bucket_type);
+                }
+                Ok((page.keys, Some(Self::All { query, patterns })))
             }
             Self::Group(mut query) => {
                 let page = requests::range(handle, query.clone()).await?;

@@ -7,7 +7,9 @@ use axum_core::body::Body;
 use axum_core::response::Response;
 use bytes::Bytes;
 use gramme_api::{ClientGet, ClientPut, GetResult, PutResult};
-use gramme_object::{Content, Expiry, GROUPED_TYPE, Key, Precondition, VisibleObject, WriteOp, object_etag};
+use gramme_object::{
+    Content, Expiry, GROUPED_TYPE, Key, Precondition, STRICT_TYPE, VisibleObject, WriteOp, object_etag,
+};
 use gramme_quorum::GetOptions;
 use gramme_runtime::driver::Handle;
 use gramme_runtime::requests::{self, RequestError};
@@ -19,9 +21,36 @@ use crate::error::HttpError;
 use crate::etag::{covered_by, precondition, with_etag};
 use crate::expires::expiry;
 use crate::memory;
-use crate::params::{Params, context, reject_quorums, session};
+use crate::params::{Params, bad, context, pairs, parse_bool, reject_quorums, session};
 use crate::path::{BucketName, ObjectName};
 use crate::render::{self, HeaderPairs, SiblingFormat};
+
+/// Changes the bucket type of `name` if Redis clients use a strict key for it, unless the request asks for the hidden key.
+pub(crate) fn resolve_strict_name(
+    handle: &Handle,
+    name: &mut ObjectName,
+    parts: &Parts,
+) -> Result<(), HttpError> {
+    let BucketName { bucket_type, bucket, .. } = &mut name.bucket;
+    let is_strict = match handle.shared.strict_keys_for(bucket_type, bucket).map_err(RequestError::Get)? {
+        Some(patterns) => patterns.is_hidden(&Key::new(bucket_type, bucket, &name.key)?),
+        None => false,
+    };
+    let wants_hidden = match pairs(&parts.uri).find(|(name, _)| *name == "hidden") {
+        Some((name, value)) => parse_bool(name, &String::from_utf8_lossy(&value))?,
+        None => false,
+    };
+    if wants_hidden && !is_strict {
+        return Err(bad(
+            "hidden",
+            "applies only to a key of type `redis` whose name matches the database's `strict_keys`",
+        ));
+    }
+    if is_strict && !wants_hidden {
+        STRICT_TYPE.clone_into(bucket_type);
+    }
+    Ok(())
+}
 
 /// Returns the key that a request names, and checks that the query parameters apply to its bucket type.
 fn key_of(name: &ObjectName, parts: &Parts) -> Result<Key, HttpError> {

@@ -191,6 +191,7 @@ paths:
       - { $ref: "#/components/parameters/type" }
       - { $ref: "#/components/parameters/bucket" }
       - { $ref: "#/components/parameters/key" }
+      - { $ref: "#/components/parameters/hidden" }
     get: { <<: *get, operationId: getValueInType }
     put: { <<: *put, operationId: putValueInType }
     post: { <<: *put, operationId: postValueInType }
@@ -333,6 +334,7 @@ paths:
       - { $ref: "#/components/parameters/type" }
       - { $ref: "#/components/parameters/bucket" }
       - { $ref: "#/components/parameters/key" }
+      - { $ref: "#/components/parameters/hidden" }
     get: { <<: *explain, operationId: explainInType }
   /admin/plan:
     get:
@@ -692,6 +694,7 @@ components:
     index: { name: name, in: path, required: true, schema: { type: string, pattern: "^[A-Za-z0-9_-]{1,64}$" } }
     timeout: { name: timeout, in: query, description: The request timeout in milliseconds, schema: { type: integer, minimum: 1, maximum: 600000, default: 5000 } }
     wait: { name: wait, in: query, description: "The time in milliseconds for which the read waits while If-None-Match matches or, without that header, while there is no value", schema: { type: integer, minimum: 0, maximum: 300000, default: 0 } }
+    hidden: { name: hidden, in: query, description: Whether to use the plain key that a Redis database's strict_keys hide, schema: { type: boolean } }
     sloppy: { name: sloppy, in: query, description: Whether fallback nodes may replace unreachable owners in the quorum, schema: { type: boolean } }
     r: { name: r, in: query, description: The number of replicas that must respond to a read, schema: { $ref: "#/components/schemas/Quorum" } }
     pr: { name: pr, in: query, description: The number of responding replicas that must be owners (primaries), schema: { $ref: "#/components/schemas/Threshold" } }

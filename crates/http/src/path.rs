@@ -3,6 +3,7 @@
 //! Buckets and keys are percent-encoded bytes, so `/` in a name is written as `%2F`.
 
 use gramme_admin::sanitize::encode_segment;
+use gramme_object::BucketType;
 use percent_encoding::percent_decode_str;
 
 use crate::console::{PLAN_PATH, Tab};
@@ -173,19 +174,13 @@ pub(crate) fn parse(path: &str) -> Result<Resource, HttpError> {
         ["types", bucket_type, rest @ ..] => (Some(*bucket_type), rest),
         rest => (None, rest),
     };
-    let type_name = || -> Result<String, HttpError> {
-        let name = bucket_type.map(decode).transpose()?.unwrap_or_else(|| b"default".to_vec());
-        String::from_utf8(name).map_err(|_| HttpError::bad_path("a bucket type must be UTF-8"))
-    };
     let (bucket, rest) = match rest {
         ["buckets", bucket, rest @ ..] => (bucket, rest),
-        ["buckets"] => return Ok(Resource::Buckets(type_name()?)),
-        ["props"] if bucket_type.is_some() => return Ok(Resource::TypeProperties(type_name()?)),
+        ["buckets"] => return Ok(Resource::Buckets(type_name(bucket_type)?)),
+        ["props"] if bucket_type.is_some() => return Ok(Resource::TypeProperties(type_name(bucket_type)?)),
         _ => return Err(unknown()),
     };
-    let bucket_name = || -> Result<BucketName, HttpError> {
-        Ok(BucketName { bucket_type: type_name()?, bucket: decode(bucket)?, has_type: bucket_type.is_some() })
-    };
+    let bucket_name = || BucketName::parse(bucket_type, bucket);
     let index = |name| -> Result<IndexPath, HttpError> {
         Ok(IndexPath { bucket: bucket_name()?, name: String::from_utf8_lossy(&decode(name)?).into_owned() })
     };
@@ -205,19 +200,22 @@ pub(crate) fn parse(path: &str) -> Result<Resource, HttpError> {
 /// versions on each replica.
 fn explain(name: &str) -> Result<Resource, HttpError> {
     let segments: Vec<&str> = name.split('/').collect();
-    let (bucket_type, bucket, key, has_type) = match segments[..] {
-        [bucket, key] => ("default", bucket, key, false),
-        ["types", bucket_type, bucket, key] => (bucket_type, bucket, key, true),
+    let (bucket_type, bucket, key) = match segments[..] {
+        [bucket, key] => (None, bucket, key),
+        ["types", bucket_type, bucket, key] => (Some(bucket_type), bucket, key),
         _ => {
             return Err(HttpError::bad_path(
                 "expected /admin/explain/{bucket}/{key}; slashes in names must be written as %2F",
             ));
         }
     };
-    let bucket_type = String::from_utf8(decode(bucket_type)?);
-    let bucket_type = bucket_type.map_err(|_| HttpError::bad_path("a bucket type must be UTF-8"))?;
-    let bucket = BucketName { bucket_type, bucket: decode(bucket)?, has_type };
+    let bucket = BucketName::parse(bucket_type, bucket)?;
     Ok(Resource::Explain(ObjectName { bucket, key: decode(key)? }))
+}
+
+fn type_name(segment: Option<&str>) -> Result<String, HttpError> {
+    let name = decode(segment.unwrap_or(BucketType::Default.name()))?;
+    String::from_utf8(name).map_err(|_| HttpError::bad_path("a bucket type must be UTF-8"))
 }
 
 fn decode(segment: &str) -> Result<Vec<u8>, HttpError> {
@@ -230,6 +228,20 @@ fn decode(segment: &str) -> Result<Vec<u8>, HttpError> {
         rest = &rest[at + 3..];
     }
     Ok(percent_decode_str(segment).collect())
+}
+
+impl BucketName {
+    fn parse(bucket_type: Option<&str>, bucket: &str) -> Result<Self, HttpError> {
+        let bucket = decode(bucket)?;
+        if bucket_type.is_none()
+            && let Err(error) = BucketType::default_for(&bucket)
+        {
+            return Err(HttpError::bad_path(&format!(
+                "{error}. Add /types/redis or /types/default to the path"
+            )));
+        }
+        Ok(Self { bucket_type: type_name(bucket_type)?, bucket, has_type: bucket_type.is_some() })
+    }
 }
 
 impl ObjectName {

@@ -54,6 +54,11 @@ pub enum KeyError {
     /// name empty.
     #[error("a key of type `grouped` must not start with /; start it with the group name, as in alice/17")]
     Group,
+    /// The bucket has the name of a Redis database, and its type was omitted.
+    #[error(
+        "the buckets 0 to 15 need an explicit bucket type: `redis` for the Redis database, or `default` for a separate bucket"
+    )]
+    AmbiguousBucket,
     /// The bytes are not a valid encoded key.
     #[error("malformed key encoding")]
     Malformed,

@@ -2,6 +2,7 @@
 #![forbid(unsafe_code)]
 
 mod bit_field;
+mod bucket_type;
 mod codec;
 mod collection;
 mod command;
@@ -30,6 +31,7 @@ mod timestamp;
 mod visible;
 
 pub use bit_field::{BitField, BitOperation, Overflow};
+pub use bucket_type::{BucketType, REDIS_DATABASES};
 pub use codec::{DecodeError, FORMAT_VERSION};
 pub use collection::{Collection, Value, ValueView};
 pub use command::{Command, CommandError, Replies, Reply, parse_integer};

@@ -289,6 +289,9 @@ pub enum GetError {
     /// The cursor of an index query is not from the current index with that name.
     #[error("the cursor is from another index, or from one that was dropped; start again without `after`")]
     StaleCursor,
+    /// The key has the type `redis`, but its name refers to a strict key.
+    #[error("the name matches the database's `strict_keys`. Read it in the bucket type `strict`")]
+    KeyIsStrict,
     /// The node returned an error that this version does not recognize.
     #[error("the node returned an error that this version does not recognize")]
     Other,
@@ -441,6 +444,7 @@ gramme_base::enums! {
         IndexBuilding(not_met) = 10,
         InvalidQuery(reason) = 11,
         StaleCursor = 12,
+        KeyIsStrict = 13,
         Other = 255,
     } | Other
     PutError {
@@ -520,7 +524,8 @@ impl GetError {
             | Self::InvalidRange
             | Self::UnknownIndex(_)
             | Self::InvalidQuery(_)
-            | Self::StaleCursor => RetryClass::InvalidRequest,
+            | Self::StaleCursor
+            | Self::KeyIsStrict => RetryClass::InvalidRequest,
         }
     }
 
@@ -537,6 +542,7 @@ impl GetError {
             Self::IndexBuilding(_) => "index-building",
             Self::InvalidQuery(_) => "bad-query",
             Self::StaleCursor => "stale-cursor",
+            Self::KeyIsStrict => "key-is-strict",
             Self::SessionNotSatisfied => "session-behind",
             Self::ClockSkew => "clock-skew",
             Self::Overloaded => "busy",
@@ -555,6 +561,7 @@ impl From<GetError> for PutError {
             GetError::Unavailable(not_met) => Self::ReadQuorumNotMet(not_met),
             GetError::Interrupted(reason) => Self::Interrupted(reason),
             GetError::ClockSkew => Self::ClockSkew,
+            GetError::KeyIsStrict => Self::KeyIsStrict,
             GetError::Overloaded => Self::Overloaded,
             GetError::SessionNotSatisfied
             | GetError::InvalidRange

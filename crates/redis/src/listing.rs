@@ -112,10 +112,8 @@ impl Pages {
     /// `None` after the last page.
     async fn read(&mut self) -> Outcome<Option<Vec<Key>>> {
         let mut page = self.read_stored().await?;
-        if let Some(keys) = &mut page
-            && let Some(patterns) = self.bucket.as_ref().and_then(|bucket| self.patterns.of_bucket(bucket))
-        {
-            keys.retain(|key| patterns.matches(key.key()) == key.is_strict());
+        if let Some(keys) = &mut page {
+            keys.retain(|key| !self.patterns.is_hidden(key));
         }
         Ok(page)
     }

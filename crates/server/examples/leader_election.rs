@@ -13,7 +13,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
-use gramme_client::{Bucket, Error, Key, Tag};
+use gramme_client::{Bucket, BucketType, Error, Key, Tag};
 use gramme_server::LocalCluster;
 
 const LEADER: &str = "scheduler";
@@ -79,7 +79,7 @@ async fn main() -> anyhow::Result<()> {
     let directory = tempfile::tempdir()?;
     let mut cluster = LocalCluster::start(directory.path(), 3).await?;
     let client = cluster.client().await?;
-    let leases = client.typed_bucket("strict", "leases");
+    let leases = client.typed_bucket(BucketType::Strict, "leases");
     let mut resource = Resource::default();
 
     let first = lead(&leases, "ann", LONG_LEASE).await?;

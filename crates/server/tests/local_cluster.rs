@@ -6,7 +6,7 @@ use std::net::TcpStream;
 use std::time::Duration;
 
 use gramme_api::{Access, Role};
-use gramme_client::{Client, Config, ConnectError, Error, Get, Key, Quorum};
+use gramme_client::{BucketType, Client, Config, ConnectError, Error, Get, Key, Quorum};
 use gramme_server::{LocalCluster, LocalNode};
 use redis::Commands;
 
@@ -189,7 +189,7 @@ async fn conditions_apply_to_all_bucket_types() {
     let dir = tempfile::tempdir().unwrap();
     let cluster = LocalCluster::start(dir.path(), 3).await.unwrap();
     let client = cluster.client().await.unwrap();
-    for bucket_type in ["default", "lww", "redis", "strict"] {
+    for bucket_type in [BucketType::Default, BucketType::Lww, BucketType::Redis, BucketType::Strict] {
         let bucket = client.typed_bucket(bucket_type, "0");
         bucket.put("key", "one").if_absent().await.unwrap();
         assert!(bucket.put("key", "two").if_absent().await.unwrap_err().is_condition_failed());
@@ -208,7 +208,7 @@ async fn conditions_apply_to_all_bucket_types() {
 async fn concurrent_updates_of_strict_key_are_not_lost() {
     let dir = tempfile::tempdir().unwrap();
     let cluster = LocalCluster::start(dir.path(), 3).await.unwrap();
-    let bucket = cluster.client().await.unwrap().typed_bucket("strict", "numbers");
+    let bucket = cluster.client().await.unwrap().typed_bucket(BucketType::Strict, "numbers");
     let add_one = || bucket.update("next", |old: Vec<u32>| old.iter().sum::<u32>() + 1).into_future();
     let updates: tokio::task::JoinSet<_> = (0..8).map(|_| add_one()).collect();
     let last_tag = updates.join_all().await.into_iter().map(|written| written.unwrap().tag()).max().unwrap();
@@ -221,7 +221,7 @@ async fn watches_return_changes_and_survive_node_failures() {
     let dir = tempfile::tempdir().unwrap();
     let mut cluster = LocalCluster::start(dir.path(), 3).await.unwrap();
     let client = cluster.client().await.unwrap();
-    for bucket_type in ["default", "lww", "redis", "strict"] {
+    for bucket_type in [BucketType::Default, BucketType::Lww, BucketType::Redis, BucketType::Strict] {
         let bucket = client.typed_bucket(bucket_type, "0");
         let mut watch = bucket.watch("key");
         assert_eq!(watch.next().await.unwrap().tag(), None);
@@ -231,7 +231,7 @@ async fn watches_return_changes_and_survive_node_failures() {
         assert_eq!(changed.tag(), None, "{bucket_type}");
     }
 
-    let chats = client.typed_bucket("grouped", "chats");
+    let chats = client.typed_bucket(BucketType::Grouped, "chats");
     let mut watch = chats.range("lobby/").watch();
     assert!(watch.next().await.unwrap().items.is_empty());
     // The watch waits at the first node of its route.
@@ -243,7 +243,7 @@ async fn watches_return_changes_and_survive_node_failures() {
             .client()
             .await
             .unwrap()
-            .typed_bucket("grouped", "chats")
+            .typed_bucket(BucketType::Grouped, "chats")
             .put("lobby/1", "hello")
             .await
             .unwrap();

@@ -725,6 +725,7 @@ fn index_queries() -> Vec<ClientMessage> {
         Err(GetError::IndexBuilding(QuorumNotMet::new(2, Vec::new(), Vec::new()))),
         Err(GetError::InvalidQuery("q".into())),
         Err(GetError::StaleCursor),
+        Err(GetError::KeyIsStrict),
     ];
     let replies =
         outcomes.map(|outcome| ClientMessage::IndexQueryReply(IndexQueryReply { ring: 1, outcome }));

@@ -8,7 +8,7 @@ use axum::extract::{Path, State};
 use axum::routing::{get, post};
 use axum::{Json, Router, http::StatusCode, response::Result};
 use axum_extra::extract::cookie::{Cookie, CookieJar, SameSite};
-use gramme_client::{Bucket, Client, Config};
+use gramme_client::{Bucket, BucketType, Client, Config};
 use serde_json::{Value, json};
 use uuid::Uuid;
 
@@ -83,6 +83,6 @@ async fn main() -> anyhow::Result<()> {
         .route("/cart/{article}", post(add))
         .route("/cart", get(|store, jar| list(store, jar, "cart")))
         .route("/orders", get(|store, jar| list(store, jar, "orders")).post(order))
-        .with_state(client.typed_bucket("redis", "0"));
+        .with_state(client.typed_bucket(BucketType::Redis, "0"));
     Ok(axum::serve(tokio::net::TcpListener::bind(format!("127.0.0.1:{}", word(1)?)).await?, app).await?)
 }

@@ -1,17 +1,17 @@
 //! The arguments of `gramme backup` and `gramme restore`.
 
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{ArgGroup, Args};
 use gramme_admin::backup::Existing;
-use gramme_api::{DEFAULT_TYPE, LWW_TYPE, REDIS_DATABASES};
 use gramme_backup::{Name, Recipient};
-use gramme_object::{GROUPED_TYPE, Key, REDIS_TYPE, STRICT_TYPE};
+use gramme_object::{BucketType, Key, REDIS_DATABASES};
 
 use super::Endpoint;
+use super::names::type_parser;
 use super::time::{parse_duration, parse_past_time, parse_retention};
 
 #[derive(Debug, Args)]
@@ -106,17 +106,17 @@ pub(crate) struct RestoreArgs {
 pub(crate) struct Selection {
     /// Restore only this Redis database, including its strict keys
     #[arg(long, value_name = "NUMBER", value_parser = parse_database, conflicts_with_all = ["bucket_type", "bucket"])]
-    pub(crate) db: Option<String>,
+    db: Option<String>,
     /// Restore only buckets of this type (default: all types)
-    #[arg(long = "type", value_name = "TYPE", value_parser = [DEFAULT_TYPE, LWW_TYPE, GROUPED_TYPE, REDIS_TYPE, STRICT_TYPE])]
-    bucket_type: Option<String>,
+    #[arg(long = "type", value_name = "TYPE", value_parser = type_parser())]
+    pub(crate) bucket_type: Option<BucketType>,
     /// Restore only the buckets with this name
     #[arg(long)]
     bucket: Option<OsString>,
     /// Restore only the keys that start with this prefix
     #[arg(long, value_parser = clap::builder::NonEmptyStringValueParser::new())]
     prefix: Option<String>,
-    /// Restore only this key. Repeat it for several keys
+    /// Restore only this key, which can have the form BUCKET/KEY without --bucket and --db. Repeat it for several keys
     #[arg(long)]
     pub(crate) key: Vec<OsString>,
     /// Restore all keys, even if the cluster has data
@@ -134,10 +134,18 @@ impl Selection {
         has_no_names && self.bucket_type.is_none() && !self.no_keys
     }
 
-    pub(crate) fn has_type(&self, bucket_type: &str) -> bool {
-        match self.db {
-            Some(_) => [REDIS_TYPE, STRICT_TYPE].contains(&bucket_type),
-            None => self.bucket_type.as_ref().is_none_or(|only| only == bucket_type),
+    /// Returns `true` if the options for types select a bucket of `stored_type`. An empty name stands for the type itself.
+    pub(crate) fn has_type(&self, stored_type: &str, bucket: &[u8]) -> bool {
+        let only = if self.db.is_some() { Some(BucketType::Redis) } else { self.bucket_type };
+        only.is_none_or(|only| only.includes(stored_type, bucket))
+    }
+
+    /// Returns `true` if `argument`, a value of `--key`, names `key`.
+    pub(crate) fn is_name_of(&self, argument: &OsStr, key: &Key) -> bool {
+        let name = argument.as_bytes();
+        match name.iter().position(|byte| *byte == b'/').filter(|_| self.bucket().is_none()) {
+            Some(at) => name[..at] == *key.bucket() && name[at + 1..] == *key.key(),
+            None => name == key.key(),
         }
     }
 
@@ -147,10 +155,10 @@ impl Selection {
     }
 
     pub(crate) fn contains(&self, key: &Key) -> bool {
-        self.has_type(key.bucket_type())
+        self.has_type(key.bucket_type(), key.bucket())
             && self.bucket().is_none_or(|only| only == key.bucket())
             && self.prefix.as_ref().is_none_or(|prefix| key.key().starts_with(prefix.as_bytes()))
-            && (self.key.is_empty() || self.key.iter().any(|only| only.as_bytes() == key.key()))
+            && (self.key.is_empty() || self.key.iter().any(|only| self.is_name_of(only, key)))
     }
 }
 

@@ -3,8 +3,10 @@
 use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, Subcommand};
 use gramme_admin::index::{FieldBody, index_path};
+use gramme_object::BucketType;
 
 use super::Endpoint;
+use super::names::{TypeArg, type_parser};
 use super::time::parse_timeout;
 
 #[derive(Debug, Args)]
@@ -27,7 +29,7 @@ pub(crate) enum IndexCommand {
 Examples:
   gramme index create users by-email --field email
   gramme index create orders by-status --field status --field price.total:number
-  gramme index create --type redis 0 by-age --prefix user: --field age:number")]
+  gramme index create 0 by-age --prefix user: --field age:number")]
     Create(CreateIndexArgs),
     /// List the indexes with their definitions and states
     ///
@@ -45,7 +47,7 @@ Examples:
 Examples:
   gramme index query users by-email --eq ann@example.com --values
   gramme index query orders by-status --eq open --gte 100 --reverse --limit 50
-  gramme index query --type redis 0 by-age --gte 30 --lt 40")]
+  gramme index query 0 by-age --gte 30 --lt 40")]
     Query(Box<QueryIndexArgs>),
     /// Drop an index. The keys are not changed
     ///
@@ -61,15 +63,14 @@ pub(crate) struct IndexNameArgs {
     /// The name of the index
     #[arg(value_parser = NonEmptyStringValueParser::new())]
     pub(crate) name: String,
-    /// The bucket type
-    #[arg(long = "type", default_value = "default")]
-    pub(crate) bucket_type: String,
+    #[command(flatten)]
+    pub(crate) type_arg: TypeArg,
 }
 
 impl IndexNameArgs {
     /// Returns the URL path of the index.
     pub(crate) fn path(&self) -> String {
-        index_path(&self.bucket_type, self.bucket.as_bytes(), &self.name)
+        index_path(self.type_arg.of(&self.bucket).name(), self.bucket.as_bytes(), &self.name)
     }
 }
 
@@ -97,8 +98,8 @@ pub(crate) struct ListIndexesArgs {
     /// List only the indexes of the buckets with this name
     pub(crate) bucket: Option<String>,
     /// List only the indexes of this bucket type (default: all types)
-    #[arg(long = "type")]
-    pub(crate) bucket_type: Option<String>,
+    #[arg(long = "type", value_name = "TYPE", value_parser = type_parser())]
+    pub(crate) bucket_type: Option<BucketType>,
     /// Print the indexes as JSON
     #[arg(long)]
     pub(crate) json: bool,

@@ -4,21 +4,19 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
+use gramme_object::BucketType;
 use gramme_quorum::Quorum;
 
 use crate::cli::BackupChoice;
+use crate::cli::names::{KeyName, TypeArg, type_parser};
 use crate::cli::time::{parse_duration, parse_expiry, parse_timeout};
 use crate::commands::bench::LatencySlo;
 use crate::endpoint::Endpoint;
 
 #[derive(Clone, Debug, Args)]
 pub(crate) struct KeyArgs {
-    /// The bucket and the key, separated by the first slash
-    #[arg(value_name = "BUCKET/KEY")]
-    pub(crate) key: String,
-    /// The bucket type
-    #[arg(long = "type", default_value = "default")]
-    pub(crate) bucket_type: String,
+    #[command(flatten)]
+    pub(crate) name: KeyName,
     #[command(flatten)]
     pub(crate) endpoint: Endpoint,
     /// The request timeout, such as 500ms or 1m
@@ -142,9 +140,8 @@ pub(crate) struct KeysArgs {
     /// Print a tab and the value after each key, one line per sibling (key groups only)
     #[arg(long)]
     pub(crate) values: bool,
-    /// The bucket type
-    #[arg(long = "type", default_value = "default")]
-    pub(crate) bucket_type: String,
+    #[command(flatten)]
+    pub(crate) type_arg: TypeArg,
     #[command(flatten)]
     pub(crate) endpoint: Endpoint,
     /// The timeout for the whole listing
@@ -154,9 +151,9 @@ pub(crate) struct KeysArgs {
 
 #[derive(Debug, Args)]
 pub(crate) struct BucketsArgs {
-    /// The bucket type to list
-    #[arg(long = "type", default_value = "default")]
-    pub(crate) bucket_type: String,
+    /// List only the buckets of this type (default: all types)
+    #[arg(long = "type", value_name = "TYPE", value_parser = type_parser())]
+    pub(crate) bucket_type: Option<BucketType>,
     #[command(flatten)]
     pub(crate) endpoint: Endpoint,
     /// The timeout for the whole listing
@@ -175,21 +172,16 @@ pub(crate) struct PropsArgs {
     /// Reset all properties to their defaults
     #[arg(long, conflicts_with = "set")]
     pub(crate) reset: bool,
-    /// The bucket type (default: `default`)
-    #[arg(long = "type")]
-    pub(crate) bucket_type: Option<String>,
+    #[command(flatten)]
+    pub(crate) type_arg: TypeArg,
     #[command(flatten)]
     pub(crate) endpoint: Endpoint,
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct ExplainArgs {
-    /// The bucket and the key, separated by the first slash
-    #[arg(value_name = "BUCKET/KEY")]
-    pub(crate) key: String,
-    /// The bucket type
-    #[arg(long = "type", default_value = "default")]
-    pub(crate) bucket_type: String,
+    #[command(flatten)]
+    pub(crate) name: KeyName,
     #[command(flatten)]
     pub(crate) endpoint: Endpoint,
     /// Print the response as JSON
@@ -203,12 +195,11 @@ const MIGRATION_OPTIONS: [&str; 6] =
 
 #[derive(Debug, Args)]
 pub(crate) struct ExportArgs {
-    /// The bucket to export (default: all buckets)
+    /// The bucket or Redis database to export (default: all buckets, or all of the type --type)
     #[arg(conflicts_with_all = MIGRATION_OPTIONS)]
     pub(crate) bucket: Option<String>,
-    /// The bucket type of BUCKET
-    #[arg(long = "type", default_value = "default", requires = "bucket")]
-    pub(crate) bucket_type: String,
+    #[command(flatten)]
+    pub(crate) type_arg: TypeArg,
     /// Read a backup in this directory or s3://BUCKET/PATH instead of a cluster
     #[arg(long = "backup", value_name = "LOCATION", conflicts_with_all = MIGRATION_OPTIONS)]
     pub(crate) location: Option<String>,
@@ -220,7 +211,7 @@ pub(crate) struct ExportArgs {
     /// Copy to the Redis server at this redis:// or rediss:// URL, and replace keys with the same names. Set
     /// GRAMME_REDIS_PASSWORD to authenticate
     #[arg(id = "redis_url", long = "to", value_name = "URL")]
-    #[arg(conflicts_with_all = ["bucket", "location", "BackupChoice", "include_expired"])]
+    #[arg(conflicts_with_all = ["bucket", "bucket_type", "location", "BackupChoice", "include_expired"])]
     pub(crate) to: Option<String>,
     #[command(flatten)]
     pub(crate) migration: MigrationArgs,

@@ -2,10 +2,12 @@
 
 use std::time::Duration;
 
-use gramme_admin::sanitize::{encode_segment, lines, sanitize};
-use gramme_api::STRICT_KEYS;
+use gramme_admin::sanitize::{printable_name, sanitize};
+use gramme_api::{REDIS_DATABASES, STRICT_KEYS};
 use gramme_config::exit::{USAGE, exit_error};
 use gramme_config::time::{ceil_secs, format_duration};
+use gramme_object::BucketType;
+use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
 use crate::cli::{BucketsArgs, PropsArgs, parse_duration};
@@ -16,31 +18,48 @@ use crate::http_client::{HttpClient, HttpRequest};
 const SET_PROPS_TIMEOUT: Duration = Duration::from_secs(6);
 /// The timeout for a change of `strict_keys`, before which the node lists the affected databases.
 const STRICT_KEYS_TIMEOUT: Duration = Duration::from_secs(3_600);
-/// The bucket types that exist in every cluster.
-pub(crate) const BUILTIN_TYPES: [&str; 5] = ["default", "lww", "redis", "grouped", "strict"];
 /// The `ttl` value that disables expiry.
 const NEVER: &str = "never";
 
+#[derive(Deserialize)]
+struct Listing {
+    buckets: Vec<String>,
+}
+
 pub(crate) fn run(args: &BucketsArgs) -> anyhow::Result<()> {
     let client = HttpClient::new(&args.endpoint, Duration::from_millis(args.timeout.into()))?;
-    let bucket_type = encode_segment(args.bucket_type.as_bytes());
-    let path = format!("/types/{bucket_type}/buckets?buckets=true&timeout={}", args.timeout);
-    let listing = request_json(&client, &HttpRequest { method: "GET", path, ..HttpRequest::default() })?;
-    let names = listing["buckets"].as_array().into_iter().flatten().filter_map(Value::as_str);
-    write_stdout(lines(names).as_bytes())
+    for stored_type in BucketType::ALL {
+        let is_selected = |bucket: &str| {
+            args.bucket_type.is_none_or(|only| only.includes(stored_type.name(), bucket.as_bytes()))
+        };
+        // If no database of a type is selected, neither is any other bucket, and the scan is not needed.
+        if !REDIS_DATABASES.into_iter().any(is_selected) {
+            continue;
+        }
+        let Listing { buckets } = client
+            .get_json(&format!("/types/{stored_type}/buckets?buckets=true&timeout={}", args.timeout))?;
+        for bucket in buckets.iter().filter(|bucket| is_selected(bucket)) {
+            write_stdout(format!("{}\t{stored_type}\n", printable_name(bucket)).as_bytes())?;
+        }
+    }
+    Ok(())
 }
 
 pub(crate) fn props(args: &PropsArgs) -> anyhow::Result<()> {
     let (first, bucket): (Vec<_>, Vec<_>) = args.bucket.iter().cloned().partition(|word| word.contains('='));
-    // An accidentally omitted bucket name must not change all buckets.
-    if bucket.is_empty() && args.bucket_type.is_none() {
-        return Err(exit_error(
-            USAGE,
-            "specify a bucket, or use `--type default` to change all buckets of that type",
-        ));
-    }
-    if let ([name], None) = (&bucket[..], &args.bucket_type)
-        && BUILTIN_TYPES.contains(&name.as_str())
+    let (bucket_type, path) = match (bucket.first(), args.type_arg.given) {
+        (Some(bucket), _) => (args.type_arg.of(bucket), format!("{}/props", args.type_arg.path(bucket))),
+        (None, Some(bucket_type)) => (bucket_type, format!("/types/{bucket_type}/props")),
+        // An accidentally omitted bucket name must not change all buckets.
+        (None, None) => {
+            return Err(exit_error(
+                USAGE,
+                "specify a bucket, or use `--type default` to change all buckets of that type",
+            ));
+        }
+    };
+    if let ([name], None) = (&bucket[..], args.type_arg.given)
+        && BucketType::ALL.iter().any(|known| known.name() == name)
     {
         return Err(exit_error(
             USAGE,
@@ -54,13 +73,9 @@ pub(crate) fn props(args: &PropsArgs) -> anyhow::Result<()> {
     if args.reset && !set.is_empty() {
         return Err(exit_error(USAGE, "--reset cannot be combined with PROPERTY=VALUE; run two commands"));
     }
-    let may_list =
-        set.contains_key(STRICT_KEYS) || args.reset && args.bucket_type.as_deref() == Some("redis");
+    let may_list = set.contains_key(STRICT_KEYS) || args.reset && bucket_type == BucketType::Redis;
     let client =
         HttpClient::new(&args.endpoint, if may_list { STRICT_KEYS_TIMEOUT } else { SET_PROPS_TIMEOUT })?;
-    let bucket_type = encode_segment(args.bucket_type.as_deref().unwrap_or("default").as_bytes());
-    let bucket = bucket.first().map(|name| format!("/buckets/{}", encode_segment(name.as_bytes())));
-    let path = format!("/types/{bucket_type}{}/props", bucket.unwrap_or_default());
     if args.reset {
         request_json(
             &client,

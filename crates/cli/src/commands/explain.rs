@@ -2,19 +2,23 @@
 
 use std::time::Duration;
 
-use gramme_admin::explain::render;
+use gramme_admin::explain::{ExplainResponse, render};
 
 use crate::cli::ExplainArgs;
 use crate::commands::get::write_stdout;
-use crate::commands::key_path::explain_path;
+use crate::commands::key_path::{check_other_types, explain_path};
 use crate::http_client::{HttpClient, parse_json};
 use crate::names;
 
 pub(crate) fn run(args: &ExplainArgs) -> anyhow::Result<()> {
     let client = HttpClient::new(&args.endpoint, Duration::from_secs(1))?;
-    let body = client.admin("GET", &explain_path(&args.bucket_type, &args.key)?)?;
+    let body = client.admin("GET", &explain_path(&args.name))?;
+    let explained: ExplainResponse = parse_json(&body)?;
+    if explained.preference_list.iter().flat_map(|replica| &replica.versions).all(Vec::is_empty) {
+        check_other_types(&client, &args.name)?;
+    }
     if args.json {
         return write_stdout(&body);
     }
-    write_stdout(render(&parse_json(&body)?, &names::fetch(&client)?).as_bytes())
+    write_stdout(render(&explained, &names::fetch(&client)?).as_bytes())
 }

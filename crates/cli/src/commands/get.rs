@@ -13,7 +13,7 @@ use serde::Serialize;
 use serde_json::json;
 
 use crate::cli::{GetArgs, KeyArgs, Output};
-use crate::commands::key_path::key_request;
+use crate::commands::key_path::{check_other_types, key_request};
 use crate::http_client::{HttpClient, HttpRequest, HttpResponse};
 
 /// The time for which a node holds one request of `--watch`. A node that hangs is noticed only after this time and
@@ -75,21 +75,21 @@ pub(crate) fn read(
     r: Option<String>,
     session: &[String],
 ) -> anyhow::Result<Versions> {
-    parse_versions(&client.send(&read_request(key, r, session)?)?)
+    let versions = parse_versions(&client.send(&read_request(key, r, session))?)?;
+    if versions.is_absent() {
+        check_other_types(client, &key.name)?;
+    }
+    Ok(versions)
 }
 
-fn read_request(
-    key: &KeyArgs,
-    r: Option<String>,
-    session: &[String],
-) -> anyhow::Result<HttpRequest<'static>> {
-    let mut path = key_request(key)?;
+fn read_request(key: &KeyArgs, r: Option<String>, session: &[String]) -> HttpRequest<'static> {
+    let mut path = key_request(key);
     if let Some(r) = r {
         path += &format!("&r={r}");
     }
     let mut headers = vec![("accept", "multipart/mixed, application/json".to_owned())];
     headers.extend(session.iter().map(|context| ("x-gramme-session", context.clone())));
-    Ok(HttpRequest { method: "GET", path, headers, body: Vec::new() })
+    HttpRequest { method: "GET", path, headers, body: Vec::new() }
 }
 
 fn parse_versions(response: &HttpResponse) -> anyhow::Result<Versions> {
@@ -178,7 +178,7 @@ pub(crate) fn run(args: &GetArgs) -> anyhow::Result<()> {
     }
     if read.is_absent() {
         let message = if read.versions.is_empty() { "not found" } else { "the key was deleted" };
-        return Err(exit_error(NOT_FOUND, format!("{}: {message}", args.key.key)));
+        return Err(exit_error(NOT_FOUND, format!("{}: {message}", args.key.name.path)));
     }
     if args.output == Output::Raw { print_value(args, &read) } else { Ok(()) }
 }
@@ -192,7 +192,7 @@ fn watch(args: &GetArgs) -> anyhow::Result<()> {
     let (mut has_started, mut tag, mut session) = (false, None::<String>, args.session.clone());
     let mut nodes_behind = 0;
     loop {
-        let mut request = read_request(&args.key, args.r.map(|r| r.to_string()), &session)?;
+        let mut request = read_request(&args.key, args.r.map(|r| r.to_string()), &session);
         if has_started {
             request.path += &format!("&wait={}", WATCH_WAIT.as_millis());
             request.headers.extend(tag.clone().map(|tag| ("if-none-match", tag)));
@@ -225,6 +225,9 @@ fn watch(args: &GetArgs) -> anyhow::Result<()> {
             Err(error) => return Err(error),
         };
         let read = parse_versions(&response)?;
+        if !has_started && read.is_absent() {
+            check_other_types(&client, &args.key.name)?;
+        }
         let new_tag = response.header("etag").filter(|_| !read.is_absent()).map(str::to_owned);
         if !has_started || new_tag != tag {
             print_state(args, &read)?;
@@ -241,7 +244,7 @@ fn print_state(args: &GetArgs, read: &Versions) -> anyhow::Result<()> {
     match args.output {
         Output::Json => write_stdout(format!("{}\n", as_json(read)).as_bytes()),
         _ if read.is_absent() => {
-            eprintln!("{}: not found", args.key.key);
+            eprintln!("{}: not found", args.key.name.path);
             Ok(())
         }
         Output::Table => write_stdout(format!("{}\n", read.table().trim_fmt()).as_bytes()),
@@ -264,10 +267,10 @@ fn print_value(args: &GetArgs, read: &Versions) -> anyhow::Result<()> {
                 "{} has {} siblings (concurrent versions that have not been merged). Show one with \
                  `gramme get {} --sibling N`, or write the merged value with `gramme put {} VALUE \
                  --context {}`",
-                args.key.key,
+                args.key.name.path,
                 versions.len(),
-                args.key.key,
-                args.key.key,
+                args.key.name,
+                args.key.name,
                 read.context.as_deref().unwrap_or_default(),
             );
             return Err(exit_error(REJECTED, message));

@@ -54,9 +54,8 @@ pub(crate) fn run(args: &KeysArgs) -> anyhow::Result<()> {
         return Err(exit_error(USAGE, "the bucket must not be empty"));
     }
     let client = HttpClient::new(&args.endpoint, Duration::from_millis(args.timeout.into()))?;
-    let [bucket_type, bucket] = [&args.bucket_type, &args.bucket].map(|name| encode_segment(name.as_bytes()));
     let prefix = encode_segment(args.prefix.as_bytes());
-    let path = format!("/types/{bucket_type}/buckets/{bucket}/keys?prefix={prefix}&timeout={}", args.timeout);
+    let path = format!("{}/keys?prefix={prefix}&timeout={}", args.type_arg.path(&args.bucket), args.timeout);
     let count = if args.reverse || args.values || args.limit.is_some() || args.after.is_some() {
         print_pages(args, &client, &path)?
     } else {
@@ -67,7 +66,8 @@ pub(crate) fn run(args: &KeysArgs) -> anyhow::Result<()> {
     if count == 0 {
         logging::print_stderr(&format!(
             "gramme: no matching keys in bucket '{}' of type {}",
-            args.bucket, args.bucket_type
+            args.bucket,
+            args.type_arg.of(&args.bucket)
         ));
     }
     Ok(())

@@ -4,11 +4,11 @@ use std::io::Read;
 use std::time::Duration;
 
 use gramme_config::exit::{NOT_FOUND, REJECTED, USAGE, exit_error};
-use gramme_object::STRICT_TYPE;
+use gramme_object::BucketType;
 
 use crate::cli::{DeleteArgs, KeyArgs, PutArgs, TouchArgs, WriteArgs};
 use crate::commands::get::read;
-use crate::commands::key_path::key_request;
+use crate::commands::key_path::{check_other_types, key_request};
 use crate::http_client::{HttpClient, HttpRequest};
 
 pub(crate) fn run(args: &PutArgs) -> anyhow::Result<()> {
@@ -24,7 +24,7 @@ pub(crate) fn run_delete(args: &DeleteArgs) -> anyhow::Result<()> {
 
 pub(crate) fn run_touch(args: &TouchArgs) -> anyhow::Result<()> {
     let client = HttpClient::new(&args.key.endpoint, Duration::from_millis(args.key.timeout.into()))?;
-    let mut path = format!("{}&touch=true", key_request(&args.key)?);
+    let mut path = format!("{}&touch=true", key_request(&args.key));
     for (name, threshold) in [("w", args.w), ("r", args.r)] {
         path += &threshold.map(|threshold| format!("&{name}={threshold}")).unwrap_or_default();
     }
@@ -32,7 +32,10 @@ pub(crate) fn run_touch(args: &TouchArgs) -> anyhow::Result<()> {
     let response = client.send(&HttpRequest { method: "PUT", path, headers, body: Vec::new() })?;
     match response.status {
         204 => Ok(()),
-        404 => Err(exit_error(NOT_FOUND, format!("{}: not found", args.key.key))),
+        404 => {
+            check_other_types(&client, &args.key.name)?;
+            Err(exit_error(NOT_FOUND, format!("{}: not found", args.key.name.path)))
+        }
         _ => Err(response.error()),
     }
 }
@@ -63,12 +66,15 @@ fn write(
     let context = match (&write.context, write.blind) {
         (Some(context), _) => Some(context.clone()),
         (None, true) => None,
-        // A strict key has no siblings, and a context would make the write conditional.
-        (None, false) if key.bucket_type == STRICT_TYPE => None,
+        // These types have no siblings, and a context would make the write of a strict key conditional.
+        (None, false) if matches!(key.name.bucket_type(), BucketType::Redis | BucketType::Strict) => None,
         (None, false) => read_context(&client, key, write)?,
     };
     headers.extend(context.map(|context| ("x-gramme-context", context)));
-    let mut path = key_request(key)?;
+    let mut path = key_request(key);
+    if let Some(r) = write.r {
+        path += &format!("&r={r}");
+    }
     if let Some(w) = write.w {
         path += &format!("&w={w}");
     }
@@ -98,7 +104,7 @@ fn read_context(client: &HttpClient, key: &KeyArgs, write: &WriteArgs) -> anyhow
     let message = format!(
         "{} has {} siblings, so nothing was written. Merge them and write the result with \
          --context {}, or add another sibling with --blind",
-        key.key,
+        key.name.path,
         current.versions.len(),
         current.context.as_deref().unwrap_or_default(),
     );

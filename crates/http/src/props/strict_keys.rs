@@ -64,7 +64,7 @@ fn conflict(before: &StrictKeys, after: &StrictKeys, key: &Key) -> Option<String
         (false, true) => "would become strict and lose its value; delete or rename such keys",
         (true, true) => "would become plain and lose its value; delete such keys",
         (false, false) => {
-            "has an outdated plain value that would reappear; delete it from the type `redis` with `gramme delete`"
+            "has an outdated plain value that would reappear; run `gramme delete DATABASE/KEY --hidden`"
         }
         // A restore may write strict keys before their patterns are set.
         (true, false) => return None,

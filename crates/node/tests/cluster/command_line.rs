@@ -210,7 +210,7 @@ fn arguments_are_validated_and_applied() -> anyhow::Result<()> {
         "expected only the key with the prefix"
     );
     ensure!(
-        shell.run(0, &["buckets"])?.0.lines().any(|bucket| bucket == "props"),
+        shell.run(0, &["buckets"])?.0.lines().any(|bucket| bucket == "props\tdefault"),
         "the bucket is not listed"
     );
     let (set, _) = shell.run(0, &["props", "props", "w=all", "ttl=1m", "sloppy=false"])?;

@@ -29,6 +29,7 @@ mod lifecycle;
 mod linearizability;
 mod memory;
 mod metrics;
+mod names;
 mod operations;
 mod overwrites;
 mod own_certificate;

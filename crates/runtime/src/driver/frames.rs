@@ -231,6 +231,9 @@ impl Worker {
 
     fn on_client_message(&mut self, connection: &Connection, arrival: Arrival, message: ClientMessage) {
         let id = arrival.id;
+        if let Some(response) = native::reject_strict_name(&message, &self.shared) {
+            return self.respond_native(NativeCall::new(connection, id), response);
+        }
         match native::parse_request(message, connection.role_id().0, self.shared.max_value_bytes) {
             Some(NativeRequest::Request(
                 request @ (ClientRequest::Get(_) | ClientRequest::Range(_) | ClientRequest::IndexQuery(_)),

@@ -14,6 +14,7 @@ use gramme_config::log_names;
 use gramme_connections::registry::{Activity, Connections, Credential};
 use gramme_connections::reservation::ClientMemory;
 use gramme_connections::{ClientId, PauseSignal, turns};
+use gramme_object::REDIS_TYPE;
 use gramme_pubsub::Broker;
 use gramme_quorum::{GetError, PutError};
 use gramme_replica::{ClientRoutes, Replica};
@@ -310,6 +311,21 @@ impl Shared {
     /// Returns the patterns of the strict Redis keys, or `None` if this node has not received them yet.
     pub fn strict_keys(&self) -> Option<Arc<StrictKeys>> {
         self.strict_keys.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// Returns the patterns if the bucket is a Redis database, and `None` for any other bucket.
+    ///
+    /// # Errors
+    /// Fails if the patterns are needed, and this node has not received them yet.
+    pub fn strict_keys_for(
+        &self,
+        bucket_type: &str,
+        bucket: &[u8],
+    ) -> Result<Option<Arc<StrictKeys>>, GetError> {
+        if bucket_type != REDIS_TYPE || StrictKeys::database(bucket).is_none() {
+            return Ok(None);
+        }
+        self.strict_keys().ok_or(GetError::Overloaded).map(Some)
     }
 
     /// Records that two processes or clusters with the same identity were seen.

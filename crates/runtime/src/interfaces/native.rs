@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use gramme_api::{ClientGet, ClientPut, ClientRequest, ClientWatch, Response, Role};
-use gramme_object::{Command, ETag, Precondition, WriteOp};
+use gramme_object::{Command, ETag, Key, Precondition, WriteOp};
 use gramme_quorum::{GetError, GetOptions, PutError, PutOptions};
 use gramme_wire::ClientMessage;
 use gramme_wire::client::{
@@ -12,6 +12,7 @@ use gramme_wire::client::{
 use gramme_wire::peer::PendingRepair;
 
 use crate::access::Permission;
+use crate::driver::Shared;
 use crate::requests::clamp_timeout;
 
 /// A request decoded from a native client's message.
@@ -56,6 +57,24 @@ pub(crate) fn required_permission(message: &ClientMessage) -> Permission<'_> {
         | ClientMessage::CheckDiskReply(_)
         | ClientMessage::Unsupported(_)
         | ClientMessage::Denied(_) => Permission::Node,
+    }
+}
+
+/// Returns the error response if `message` names a strict key as a key of type `redis`.
+///
+/// The request is not redirected, because the client's routing, sessions and updates depend on the type.
+pub(crate) fn reject_strict_name(message: &ClientMessage, shared: &Shared) -> Option<Response> {
+    let error_for = |key: &Key| match shared.strict_keys_for(key.bucket_type(), key.bucket()) {
+        Ok(patterns) => patterns?.is_hidden(key).then_some(GetError::KeyIsStrict),
+        Err(error) => Some(error),
+    };
+    match message {
+        ClientMessage::Get(client::Get { key, .. })
+        | ClientMessage::Watch(client::Watch { key, key_range: None, .. }) => {
+            Some(Response::Get(Err(error_for(key)?)))
+        }
+        ClientMessage::Put(put) => Some(Response::Put(Err(error_for(&put.key)?.into()))),
+        _ => None,
     }
 }
 
@@ -239,7 +258,7 @@ pub(crate) fn to_reply(ring: u64, response: Response) -> Option<ClientMessage> {
 
 #[cfg(test)]
 mod tests {
-    use gramme_object::{Expiry, Key, Program, Script, ScriptClient};
+    use gramme_object::{Expiry, Program, Script, ScriptClient};
 
     use super::*;
 

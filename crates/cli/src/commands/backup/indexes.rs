@@ -22,7 +22,7 @@ pub(super) fn find_missing<'a>(
     let mut missing = Vec::new();
     for index in saved {
         let SavedIndex { bucket_type, bucket, name, definition } = index;
-        if !selection.has_type(bucket_type)
+        if !selection.has_type(bucket_type, &index.bucket_bytes())
             || selection.bucket().is_some_and(|only| index.bucket_bytes() != only)
         {
             continue;

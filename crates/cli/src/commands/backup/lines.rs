@@ -22,8 +22,8 @@ use gramme_backup::{Location, ReadClaim, Reader};
 use gramme_config::exit::{UNHEALTHY, USAGE, exit_error};
 use gramme_config::time::unix_time;
 use gramme_object::{
-    ConflictResolution, Content, Expiry, Key, Object, Sibling, TimeBounds, Timestamp, VisibleObject,
-    VisibleSibling,
+    BucketType, ConflictResolution, Content, Expiry, Key, Object, Sibling, TimeBounds, Timestamp,
+    VisibleObject, VisibleSibling,
 };
 use gramme_vclock::{Actor, Context as CausalContext, Dot};
 use serde::{Deserialize, Serialize};
@@ -134,7 +134,11 @@ impl Line {
     fn parse(&self, now: u64, renewed_ttl: Option<Duration>) -> anyhow::Result<(Key, Sibling)> {
         let bucket = decode_field(self.bucket.as_deref(), self.bucket_base64.as_deref(), "bucket")?;
         let key = decode_field(self.key.as_deref(), self.key_base64.as_deref(), "key")?;
-        let key = Key::new(self.bucket_type.as_deref().unwrap_or("default"), bucket, key)?;
+        let bucket_type = match &self.bucket_type {
+            Some(name) => name,
+            None => BucketType::default_for(&bucket).context("the field `type` is missing")?.name(),
+        };
+        let key = Key::new(bucket_type, bucket, key)?;
         let timestamp = Timestamp::from_millis(
             self.modified.as_deref().map(parse_rfc3339_millis).transpose()?.unwrap_or(now),
         );
@@ -189,13 +193,24 @@ struct Printer<'a> {
     args: &'a ExportArgs,
     out: StdoutLock<'static>,
     lines: u64,
+    /// Another type that has a bucket with the selected name, if the command states no type.
+    other_type: Option<String>,
 }
 
 impl Printer<'_> {
-    fn is_selected(&self, key: &Key) -> bool {
-        self.args.bucket.as_ref().is_none_or(|bucket| {
-            key.bucket() == bucket.as_bytes() && key.bucket_type() == self.args.bucket_type
-        })
+    /// Returns `true` if `key` is to be printed. Records its type if only that differs.
+    fn select(&mut self, key: &Key) -> bool {
+        let ExportArgs { bucket, type_arg, .. } = self.args;
+        let includes_key = |bucket_type: BucketType| bucket_type.includes(key.bucket_type(), key.bucket());
+        let Some(bucket) = bucket else { return type_arg.given.is_none_or(includes_key) };
+        if key.bucket() != bucket.as_bytes() {
+            return false;
+        }
+        let is_selected = includes_key(type_arg.of(bucket));
+        if !is_selected && type_arg.given.is_none() {
+            self.other_type = Some(key.bucket_type().to_owned());
+        }
+        is_selected
     }
 
     fn print(&mut self, key: &Key, object: &VisibleObject) -> anyhow::Result<()> {
@@ -208,12 +223,18 @@ impl Printer<'_> {
 }
 
 pub(crate) fn export(args: &ExportArgs) -> anyhow::Result<()> {
-    let mut printer = Printer { args, out: std::io::stdout().lock(), lines: 0 };
+    let mut printer = Printer { args, out: std::io::stdout().lock(), lines: 0, other_type: None };
     match &args.location {
         Some(location) => export_backup(args, &Location::open(location)?, &mut printer)?,
         None => export_cluster(args, &mut printer)?,
     }
     if printer.lines == 0 {
+        if let Some(other) = printer.other_type {
+            let message = format!(
+                "nothing to export, but the bucket type `{other}` has such a bucket; add --type {other}"
+            );
+            return Err(exit_error(USAGE, message));
+        }
         print_stderr("gramme: nothing to export");
     }
     Ok(())
@@ -226,7 +247,7 @@ fn export_cluster(args: &ExportArgs, printer: &mut Printer<'_>) -> anyhow::Resul
             continue;
         }
         source.rows(partition, source.partition_hashes(partition), |row| {
-            if printer.is_selected(&row.key) {
+            if printer.select(&row.key) {
                 printer.print(&row.key, &source.visible(&row.key, Object::decode(&row.object)?))?;
             }
             Ok(())
@@ -255,7 +276,7 @@ fn export_backup(args: &ExportArgs, location: &Location, printer: &mut Printer<'
                 unreadable_packs += 1;
                 break;
             };
-            if printer.is_selected(&row.key) {
+            if printer.select(&row.key) {
                 // The backup has already resolved the conflicts of last-write-wins buckets.
                 let resolution = ConflictResolution::for_key(&row.key, true);
                 let object = Object::decode(&row.object)?
@@ -381,6 +402,7 @@ mod tests {
             r#"{"bucket":"b","key":"k"}"#,
             r#"{"bucket":"b","value":"v"}"#,
             r#"{"bucket":"","key":"k","value":"v"}"#,
+            r#"{"bucket":"0","key":"k","value":"v"}"#,
             r#"{"bucket":"b","key":"k","value":"v","value_base64":"dg=="}"#,
             r#"{"bucket":"b","key":"k","value":"v","colour":1}"#,
             r#"{"bucket":"b","key":"k","value":"v","expires":"soon"}"#,

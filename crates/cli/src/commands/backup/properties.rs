@@ -39,14 +39,17 @@ impl Differences {
         let (current, mut found): (Vec<SavedProperties>, _) = (client.get_json(ALL_PATH)?, Self::default());
         let only_bucket = selection.bucket().map(encode_segment);
         for saved in saved {
-            let (bucket_type, list) = match (&saved.path.split('/').collect::<Vec<_>>()[..], &only_bucket) {
-                (["", "types", name, "props"], Some(_)) => (*name, &mut found.inherited),
-                (["", "types", _, "buckets", bucket, "props"], Some(only)) if bucket != only => continue,
-                (["", "types", name, "props"] | ["", "types", name, "buckets", _, "props"], _) => {
-                    (*name, &mut found.selected)
-                }
+            let (bucket_type, bucket) = match saved.path.split('/').collect::<Vec<_>>()[..] {
+                ["", "types", name, "props"] => (name, None),
+                ["", "types", name, "buckets", bucket, "props"] => (name, Some(bucket)),
                 _ => anyhow::bail!("the backup has properties with the invalid path {}", saved.path),
             };
+            let list = match (bucket, &only_bucket) {
+                (None, Some(_)) => &mut found.inherited,
+                (Some(bucket), Some(only)) if bucket != only => continue,
+                _ => &mut found.selected,
+            };
+            let bucket = bucket.or(only_bucket.as_deref()).unwrap_or_default();
             let current =
                 current.iter().find(|current| current.path == saved.path).map(|current| &current.body.props);
             let mut difference = saved.clone();
@@ -54,7 +57,7 @@ impl Differences {
                 .body
                 .props
                 .retain(|name, value| current.and_then(|current| current.get(name)) != Some(value));
-            if selection.has_type(bucket_type) && !difference.body.props.is_empty() {
+            if selection.has_type(bucket_type, bucket.as_bytes()) && !difference.body.props.is_empty() {
                 list.push(difference);
             }
         }

@@ -1,14 +1,15 @@
 //! `gramme restore`: writes the selected keys of a backup to a cluster, which can have a different layout.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::OsString;
 use std::fmt;
-use std::os::unix::ffi::OsStrExt;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use anyhow::ensure;
 use gramme_admin::backup::{Existing, Outcome, RejectedKey, RestoreResponse};
 use gramme_admin::rows::Row;
+use gramme_api::StrictKeys;
 use gramme_backup::{Location, Manifest, Pack, ReadClaim, Reader};
 use gramme_config::exit::{NOT_FOUND, REJECTED, exit_error};
 
@@ -53,7 +54,7 @@ pub(super) struct Totals {
     /// The keys of the backup, selected or not, whose files could not be read.
     unreadable: u64,
     /// The arguments of `--key` that the backup has.
-    named_keys: BTreeSet<Vec<u8>>,
+    named_keys: BTreeSet<OsString>,
 }
 
 impl Totals {
@@ -240,7 +241,7 @@ pub(crate) fn run(args: &RestoreArgs) -> anyhow::Result<()> {
         "some bucket properties or indexes were not restored; correct the errors above, and restore them with --no-keys \
          --properties"
     );
-    if let Some(key) = selection.key.iter().find(|key| !totals.named_keys.contains(key.as_bytes())) {
+    if let Some(key) = selection.key.iter().find(|key| !totals.named_keys.contains(*key)) {
         return lacks(&format!("no such key {}", key.display()));
     }
     if totals.outcomes.is_empty() && !selection.no_keys { lacks("no such keys") } else { Ok(()) }
@@ -261,12 +262,15 @@ fn check_cluster(
          Upgrade the nodes, and run `gramme plan upgrade` and `gramme plan commit`"
     );
     let is_implicit = selection.is_everything() && !selection.all;
+    let may_have_database = selection.bucket().is_none_or(|bucket| StrictKeys::database(bucket).is_some());
     let message = if args.dry_run || selection.no_keys {
         return Ok(());
     } else if is_implicit && status.nodes.iter().any(|node| node.keys != Some(0)) {
         "the cluster has data, and a full restore brings back every key that was deleted since the backup, such as ended \
          sessions. Nothing was restored. Select keys with --db, --type, --bucket, --prefix or --key, or add --all"
-    } else if (is_implicit || selection.db.is_some()) && differences.keeps_other_strict_keys(args.properties)
+    } else if may_have_database
+        && selection.bucket_type.is_none()
+        && differences.keeps_other_strict_keys(args.properties)
     {
         "the backup has other strict_keys than the cluster, so Redis clients might not see its strict keys. Nothing was \
          restored. Restore the patterns first with `--type redis --no-keys --properties`, or select keys with --type"
@@ -311,7 +315,8 @@ fn restore_pack(
     for row in reader.rows(pack) {
         match row {
             Ok(row) if selection.contains(&row.key) => {
-                batch.totals.named_keys.extend((!selection.key.is_empty()).then(|| row.key.key().to_vec()));
+                let names = selection.key.iter().filter(|name| selection.is_name_of(name, &row.key));
+                batch.totals.named_keys.extend(names.cloned());
                 target.add(batch, &row)?;
             }
             Ok(_) => {}

@@ -34,9 +34,9 @@ use gramme_config::files::{create_private_dir, write_private};
 use gramme_config::network_partition::{self, DEV_PARENT_ENV};
 use gramme_config::ring_file::{RingFile, check_supported};
 use gramme_config::{certificates, memory, ports};
+use gramme_object::BucketType;
 
 use crate::cli::{DevArgs, DevCommand, Endpoint};
-use crate::commands::buckets::BUILTIN_TYPES;
 use crate::commands::get::write_stdout;
 use directory::{QUORUM_FILE, REQUEST_EXTENSION, log_tail, node_directories, write_address};
 use topology::Topology;
@@ -453,7 +453,7 @@ fn set_quorum(directory: &Path, node: &NodeProcess) -> anyhow::Result<()> {
     let quorum: u8 = quorum.trim().parse().with_context(|| format!("{} is corrupt", path.display()))?;
     let client =
         HttpClient::new(&Endpoint::local_admin(node.entry.dir.join("gramme.toml")), cluster::COMMIT_TIMEOUT)?;
-    for name in BUILTIN_TYPES.into_iter().filter(|name| *name != gramme_object::STRICT_TYPE) {
+    for name in BucketType::ALL.iter().filter(|name| **name != BucketType::Strict) {
         let body = json!({ "props": { "r": quorum, "w": quorum } }).to_string().into_bytes();
         let response = client.send(&HttpRequest {
             method: "PUT",

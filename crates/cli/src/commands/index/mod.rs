@@ -57,7 +57,7 @@ fn create(client: &HttpClient, args: &CreateIndexArgs) -> anyhow::Result<()> {
     let CreateIndexArgs { index, fields, prefix, per_group, no_wait } = args;
     let definition = DefinitionBody { fields: fields.clone(), prefix: prefix.clone(), per_group: *per_group };
     let mut info: IndexInfo = parse_json(&declare(client, &index.path(), &definition)?.body)?;
-    if index.bucket_type == REDIS_TYPE {
+    if index.type_arg.of(&index.bucket).name() == REDIS_TYPE {
         warn_about_strict_keys(client, &index.bucket);
     }
     if !no_wait {
@@ -147,7 +147,7 @@ fn list(client: &HttpClient, args: &ListIndexesArgs) -> anyhow::Result<()> {
     let bucket = args.bucket.as_ref().map(encode);
     response.indexes.retain(|index| {
         bucket.as_ref().is_none_or(|only| *only == index.bucket)
-            && args.bucket_type.as_ref().is_none_or(|only| *only == index.bucket_type)
+            && args.bucket_type.is_none_or(|only| only.includes(&index.bucket_type, index.bucket.as_bytes()))
     });
     if args.json {
         write_stdout((escape_json(&serde_json::to_string(&response)?) + "\n").as_bytes())

@@ -176,7 +176,7 @@ fn run_incomplete_backup(cluster: &TestCluster, args: &[&str]) -> anyhow::Result
 }
 
 /// Runs a command, checks its exit code and that it prints `part`, and returns all its output.
-fn expect(cluster: &TestCluster, args: &[&str], code: i32, part: &str) -> anyhow::Result<String> {
+pub(super) fn expect(cluster: &TestCluster, args: &[&str], code: i32, part: &str) -> anyhow::Result<String> {
     let output = cluster.command().args(args).output()?;
     let printed = String::from_utf8([output.stdout, output.stderr].concat())?;
     ensure!(

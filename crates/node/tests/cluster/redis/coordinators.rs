@@ -6,7 +6,7 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use anyhow::{Context, bail, ensure};
-use gramme_client::{Client, Config};
+use gramme_client::{BucketType, Client, Config};
 use gramme_testkit::proxy::PathFaults;
 use gramme_testkit::redis::{RawClient, set_strict_keys};
 use gramme_testkit::{TestCluster, supervise, wait_for};
@@ -138,7 +138,7 @@ impl Load {
     /// Runs a native client, which also uses the node that is restarted.
     fn run_native(&self, config: Config) -> anyhow::Result<()> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        let bucket = runtime.block_on(Client::connect(config))?.typed_bucket("redis", "0");
+        let bucket = runtime.block_on(Client::connect(config))?.typed_bucket(BucketType::Redis, "0");
         self.repeat(|key| {
             let key = format!("plain:{key}");
             self.record(&key, runtime.block_on(bucket.increment(&key, 1)).context("in the native client")?)

@@ -39,7 +39,7 @@ fn patterns_cannot_change_for_existing_keys() -> anyhow::Result<()> {
     rejects("PUT", PROPS, locks, "lock:old")?;
     rejects("PUT", "/types/redis/props", locks, "lock:old")?;
     rejects("PUT", "/types/redis/buckets/scripts/props", locks, "databases")?;
-    rejects("PUT", "/buckets/0/props", locks, "databases")?;
+    rejects("PUT", "/types/default/buckets/0/props", locks, "databases")?;
     one.expect("DEL lock:old", ":1|")?;
     let shown = props(&cluster, "strict_keys=lock:* *_LOCK")?;
     ensure!(shown.contains("strict_keys=lock:* *_LOCK"), "{shown}");
@@ -47,7 +47,7 @@ fn patterns_cannot_change_for_existing_keys() -> anyhow::Result<()> {
     other.expect("SET a_LOCK 1 NX\nSET a 1", "+OK|+OK|")?;
     one.expect("SET a_LOCK 2 NX\nGET a_LOCK", "$-1|$1|1|")?;
     node.get("/types/strict/buckets/0/keys/a_LOCK")?.assert_status(200)?;
-    node.get("/types/redis/buckets/0/keys/a_LOCK")?.assert_status(404)?;
+    node.get("/types/redis/buckets/0/keys/a_LOCK?hidden=true")?.assert_status(404)?;
     rejects("PUT", PROPS, locks, "a_LOCK")?;
     rejects("DELETE", PROPS, "", "a_LOCK")
 }
@@ -238,7 +238,7 @@ fn listings_include_strict_and_plain_keys() -> anyhow::Result<()> {
     let cluster = TestCluster::start(3)?;
     let [mut one, mut other] = strict_clients(&cluster)?;
     // Neither path is the side that the name refers to.
-    let (node, twin) = (cluster.http(0), "/types/redis/buckets/0/keys/lock:hidden");
+    let (node, twin) = (cluster.http(0), "/types/redis/buckets/0/keys/lock:hidden?hidden=true");
     node.put("/types/strict/buckets/0/keys/hidden", &[], b"1")?.assert_status(204)?;
     node.put(twin, &[], b"1")?.assert_error(400, "key-is-strict")?;
     node.send("DELETE", twin, &[], &[])?.assert_status(204)?;

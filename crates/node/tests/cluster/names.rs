@@ -1,0 +1,112 @@
+//! Tests that a name means the same data in every interface, or that the request fails and gives the right form.
+
+use anyhow::ensure;
+use gramme_client::{BucketType, Client, Config, Error, GetError, PutError};
+use gramme_testkit::programs::text;
+use gramme_testkit::redis::{RawClient, set_strict_keys};
+use gramme_testkit::{TestCluster, supervise};
+
+fn expect(cluster: &TestCluster, command: &str, code: i32, part: &str) -> anyhow::Result<String> {
+    crate::backup::expect(cluster, &Vec::from_iter(command.split(' ')), code, part)
+}
+
+/// Starts a node whose database 0 has the plain key `session` and the strict key `lock`.
+fn start() -> anyhow::Result<(TestCluster, RawClient)> {
+    let cluster = TestCluster::start(1)?;
+    set_strict_keys(&cluster.http(0), "lock")?;
+    let mut redis = RawClient::connect(cluster.redis(0))?;
+    redis.expect("MSET session ann lock ann", "+OK|")?;
+    Ok((cluster, redis))
+}
+
+#[test]
+fn commands_reach_keys_of_redis_clients() -> anyhow::Result<()> {
+    supervise!();
+    let (cluster, mut redis) = start()?;
+    let run = |command: &str, part| expect(&cluster, command, 0, part);
+    let saved = text(&cluster.state.path().join("saved"));
+    run(&format!("backup {saved} --create"), "2 keys")?;
+    run("buckets", "0\tredis\n0\tstrict\n")?;
+    for option in ["", " --type redis"] {
+        run(&format!("keys 0{option}"), "session\nlock\n")?;
+        ensure!(run(&format!("export 0{option}"), "lock")?.lines().count() == 2);
+        for key in ["session", "lock"] {
+            let name = format!("0/{key}{option}");
+            run(&format!("get {name}"), "ann")?;
+            ensure!(!run(&format!("explain {name}"), "")?.contains("nothing"));
+            run(&format!("put {name} bob"), "")?;
+            run(&format!("touch {name} --expires 1d"), "")?;
+            redis.expect(&format!("GET {key}\nPERSIST {key}"), "$3|bob|:1|")?;
+            run(&format!("delete {name}"), "")?;
+            redis.expect(&format!("EXISTS {key}"), ":0|")?;
+            run(&format!("restore {saved} --key {name}"), "1 keys written")?;
+        }
+    }
+    run("delete 0/lock --hidden", "")?;
+    expect(&cluster, "delete 0/session --hidden", 2, "strict_keys")?;
+    redis.expect("DBSIZE\nHSET user age 7", ":2|:1|")?;
+    run("index create 0 by-age --field age", "ready")?;
+    run("index query 0 by-age --eq 7", "user")?;
+    run("props 0 read_only=true", "")?;
+    redis.expect("SET session eve", "-REJECTED")
+}
+
+#[test]
+fn commands_name_forgotten_type() -> anyhow::Result<()> {
+    supervise!();
+    let cluster = TestCluster::start(1)?;
+    for bucket in ["lww", "redis", "grouped", "strict"] {
+        let option = format!("--type {bucket}");
+        expect(&cluster, &format!("put {bucket}/g/k v {option}"), 0, "")?;
+        for command in [
+            "export B",
+            "get B/g/k",
+            "explain B/g/k",
+            "put B/g/k w",
+            "touch B/g/k --expires 1d",
+            "delete B/g/k",
+        ] {
+            let command = command.replace('B', bucket);
+            expect(&cluster, &command, 2, &option)?;
+            expect(&cluster, &format!("{command} {option}"), 0, "")?;
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn programs_cannot_miss_keys_of_redis_clients() -> anyhow::Result<()> {
+    supervise!();
+    let (cluster, mut redis) = start()?;
+    let node = cluster.http(0);
+    for path in [
+        "/buckets/0/keys/session",
+        "/buckets/15/props",
+        "/buckets/%30/keys?keys=true",
+        "/admin/explain/0/lock",
+    ] {
+        node.get(path)?.assert_error(400, "bad-path")?;
+    }
+    node.get("/types/default/buckets/0/keys/session")?.assert_status(404)?;
+    node.get("/buckets/16/keys/session")?.assert_status(404)?;
+    node.get("/types/redis/buckets/0/keys/lock")?.assert_body(b"ann")?;
+
+    let config = Config::from_cluster_json(&cluster.cluster_json())?;
+    tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
+        let client = Client::connect(config).await?;
+        ensure!(
+            client
+                .bucket("0")
+                .delete("session")
+                .await
+                .is_err_and(|error| error.to_string().contains("explicit"))
+        );
+        let database = client.typed_bucket(BucketType::Redis, "0");
+        ensure!(matches!(database.get("lock").await, Err(Error::Get(GetError::KeyIsStrict))));
+        ensure!(matches!(database.delete("lock").await, Err(Error::Put(PutError::KeyIsStrict))));
+        database.delete("session").await?;
+        client.typed_bucket(BucketType::Strict, "0").delete("lock").await?;
+        Ok(())
+    })?;
+    redis.expect("DBSIZE", ":0|")
+}
