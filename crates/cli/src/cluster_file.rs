@@ -1,6 +1,7 @@
 //! The `cluster.json` of a `gramme dev` cluster, and the record of the cluster started last.
 
 use std::fs::{self, File};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context;
@@ -67,6 +68,10 @@ impl ClusterFile {
         let path = fs::read_to_string(&record).map_err(|_| no_cluster())?;
         let path = PathBuf::from(path.trim());
         let directory = path.parent().filter(|directory| directory.exists()).ok_or_else(no_cluster)?;
+        // Another user can recreate a deleted temporary directory, and would then receive the secret.
+        if !is_trusted(directory) || !is_trusted(&path) {
+            return Err(no_cluster());
+        }
         if !is_running(directory) {
             let message = format!(
                 "`gramme dev` is not running in {0}; start it with `gramme dev --dir {0}`, or specify a node with \
@@ -77,6 +82,12 @@ impl ClusterFile {
         }
         Ok(path)
     }
+}
+
+/// Returns `true` if `path` belongs to the current user or to root. Does not follow a symbolic link.
+fn is_trusted(path: &Path) -> bool {
+    let trusted_users = [rustix::process::geteuid().as_raw(), 0];
+    fs::symlink_metadata(path).is_ok_and(|metadata| trusted_users.contains(&metadata.uid()))
 }
 
 /// Returns `true` if a `gramme dev` process is running the cluster in `directory`.

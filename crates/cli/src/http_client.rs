@@ -29,6 +29,8 @@ const TIMEOUT_GRACE: Duration = Duration::from_millis(500);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 const RENEW_HINT: &str = " (renew it with `gramme certificate renew --config FILE` on the node's machine, or replace \
      the node's `tls_cert_file` if that is set)";
+const CACERT_HINT: &str = ". Save the output of `gramme certificate show-ca` on a node, and pass that file with --cacert or \
+     GRAMME_CACERT";
 /// The timeout for a `/livez` probe.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 /// The sentinel index that means the HTTP client has not yet chosen a node to try first.
@@ -279,6 +281,11 @@ impl HttpClient {
         self.addresses.len() == 1
     }
 
+    /// Returns the `HOST:PORT` of the node that responded last.
+    pub(crate) fn last_address(&self) -> Option<&str> {
+        self.addresses.get(self.preferred.load(Ordering::Relaxed)).map(String::as_str)
+    }
+
     /// Makes the next request start at the node after the one that responded last.
     pub(crate) fn prefer_next_node(&self) {
         let next = (self.first_to_try() + 1).checked_rem(self.addresses.len()).unwrap_or_default();
@@ -359,7 +366,10 @@ impl HttpClient {
         let is_expired = |failure: &anyhow::Error| format!("{failure:#}").to_lowercase().contains("expired");
         let describe = |failure| format!("{failure:#}{}", if is_expired(failure) { RENEW_HINT } else { "" });
         let descriptions: Vec<String> = failures.iter().map(describe).collect();
-        let message = format!("no node is reachable ({})", descriptions.join("; "));
+        let mut message = format!("no node is reachable ({})", descriptions.join("; "));
+        if !self.is_local_admin() && message.contains("UnknownIssuer") {
+            message += CACERT_HINT;
+        }
         // Just after `gramme init`, the local node may still present the temporary certificate of a waiting node.
         let is_permanent = |failure: &anyhow::Error| {
             failure.downcast_ref().is_some_and(is_tls_failure)

@@ -2,8 +2,11 @@
 //!
 //! Both use the cluster's Redis ports, so the nodes apply their usual rules for permissions and strict keys.
 
+use std::net::IpAddr;
+
 use anyhow::ensure;
 use gramme_admin::status::NodeState;
+use gramme_config::addresses::HostPort;
 use gramme_config::config::load;
 use gramme_config::exit::{USAGE, exit_error};
 use gramme_migrate::{Address, Migration, Options, Server, ServerChecks};
@@ -67,9 +70,7 @@ pub(crate) fn run(
 fn cluster_address(args: &MigrationArgs, endpoint: &Endpoint) -> anyhow::Result<Address> {
     let (mut urls, password) = (args.via.clone(), variable("GRAMME_SECRET"));
     if urls.is_empty() {
-        let nodes = HttpClient::new(endpoint, STATUS_TIMEOUT)?.status()?.nodes;
-        let alive = nodes.into_iter().filter(|node| node.state == NodeState::Alive);
-        urls.extend(alive.filter_map(|node| node.redis));
+        urls = advertised_urls(&HttpClient::new(endpoint, STATUS_TIMEOUT)?)?;
         // Without TLS, any process could be listening at an advertised address, especially a loopback address.
         if password.is_some() && !urls.iter().all(|url| url.starts_with("rediss://")) {
             let message = format!(
@@ -82,13 +83,34 @@ fn cluster_address(args: &MigrationArgs, endpoint: &Endpoint) -> anyhow::Result<
     }
     ensure!(
         !urls.is_empty(),
-        "no node has a Redis port; set `redis_addr` in gramme.toml and restart the nodes"
+        "no node has a Redis port at a known address; set `redis_addr` in gramme.toml and restart the nodes, or add --via"
     );
     let cluster_ca = endpoint.config.as_deref().map(load).transpose()?.map(|config| config.ca_file);
     // The cluster's CA cannot verify the certificate in `tls_cert_file`.
     let uses_node_certificate = cluster_ca.is_some();
     let ca_files = cluster_ca.into_iter().chain(endpoint.cacert.clone()).collect();
     Ok(Address { urls, password, ca_files, uses_node_certificate })
+}
+
+/// Returns the Redis URLs of the reachable nodes.
+fn advertised_urls(client: &HttpClient) -> anyhow::Result<Vec<String>> {
+    let status = client.status()?;
+    let mut urls = Vec::new();
+    for node in status.nodes.iter().filter(|node| node.state == NodeState::Alive) {
+        let Some((scheme, address)) = node.redis.as_ref().and_then(|url| url.split_once("://")) else {
+            continue;
+        };
+        let Some(mut address) = HostPort::parse(address) else { continue };
+        // A node that listens on all interfaces may not know its host. Only that of the contacted node is known here.
+        if address.has_ip(IpAddr::is_unspecified) {
+            match client.last_address().and_then(HostPort::parse) {
+                Some(contacted) if node.id == status.node => address.host = contacted.host,
+                _ => continue,
+            }
+        }
+        urls.push(format!("{scheme}://{address}"));
+    }
+    Ok(urls)
 }
 
 fn variable(name: &str) -> Option<String> {

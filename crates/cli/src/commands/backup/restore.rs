@@ -133,7 +133,8 @@ impl Target {
         if is_dry_run {
             path += DRY_RUN;
         } else if !allow_unreachable {
-            let (start, _) = wait_for_handoff(&client, false, START_PATIENCE, PATIENCE)?;
+            let (start, _) =
+                wait_for_handoff(&client, false, START_PATIENCE, PATIENCE, "; see --allow-unreachable")?;
             let nodes = if start.unreachable.is_empty() { &start.undelivered } else { &start.unreachable };
             if !nodes.is_empty() {
                 let nodes = names::fetch(&client)?.replace_ids(&nodes.join(", "));

@@ -71,7 +71,13 @@ impl Source {
     pub(super) fn start(endpoint: &Endpoint, is_partial: bool, max_wait: Duration) -> anyhow::Result<Self> {
         let client = HttpClient::new(endpoint, REQUEST_TIMEOUT)?;
         let patience = if is_partial { Duration::ZERO } else { max_wait };
-        let (start, started_at) = wait_for_handoff(&client, is_partial, patience, max_wait)?;
+        let (start, started_at) = wait_for_handoff(
+            &client,
+            is_partial,
+            patience,
+            max_wait,
+            "; a backup can shorten this with --max-wait",
+        )?;
         let status: StatusResponse = get_json(&client, "/admin/status", patience)?;
         let names = NodeNames::from_status(&status);
         for node in status.nodes.iter().filter(|node| node.degraded.is_some()) {
@@ -342,23 +348,31 @@ impl Wait {
 
 /// Waits for up to `max_wait` until no member holds writes that their owners lack. Gives up once a member has been
 /// unreachable for `patience`. Returns the last response, and the time of its request.
+///
+/// `advice` ends the message about a long wait.
 pub(super) fn wait_for_handoff(
     client: &HttpClient,
     is_partial: bool,
     patience: Duration,
     max_wait: Duration,
+    advice: &str,
 ) -> anyhow::Result<(StartResponse, Instant)> {
     let path = format!("/admin/backup/start?timeout={}&partial={is_partial}", START_TIMEOUT.as_millis());
     let mut wait = Wait::new(max_wait);
     loop {
         let sent_at = Instant::now();
         let start: StartResponse = get_json(client, &path, patience)?;
-        let awaited = match (&start.unreachable[..], &start.undelivered[..]) {
-            ([], []) => None,
-            ([], _) => Some("hinted handoff or partition transfers"),
-            _ => (Duration::from_millis(start.unreachable_for_ms) < patience).then_some("unreachable nodes"),
+        let (nodes, action) = match &start.unreachable[..] {
+            [] => (&start.undelivered, "finish hinted handoff or partition transfers"),
+            _ => (&start.unreachable, "become reachable"),
         };
-        if !awaited.is_some_and(|what| wait.pause(|| what.to_owned())) {
+        let is_down_too_long =
+            !start.unreachable.is_empty() && Duration::from_millis(start.unreachable_for_ms) >= patience;
+        let describe = || {
+            let text = format!("{} to {action}{advice}", nodes.join(", "));
+            crate::names::fetch(client).map(|names| names.replace_ids(&text)).unwrap_or(text)
+        };
+        if nodes.is_empty() || is_down_too_long || !wait.pause(describe) {
             return Ok((start, sent_at));
         }
     }

@@ -422,7 +422,7 @@ fn restore_loses_to_unseen_writes() -> anyhow::Result<()> {
     let mut backup =
         command.args(["backup", &saved, "--endpoint", cluster.address(0)]).stderr(Stdio::piped()).spawn()?;
     let mut lines = BufReader::new(backup.stderr.take().context("no output")?).lines();
-    ensure!(lines.next().transpose()?.is_some_and(|line| line.ends_with("for unreachable nodes")));
+    ensure!(lines.next().transpose()?.is_some_and(|line| line.contains("for n3 to become reachable")));
     cluster.separate(&[2], PathFaults::default());
     ensure!(backup.wait()?.success(), "{:?}", lines.collect::<Vec<_>>());
     cluster.wait_until_stable()?;
