@@ -277,7 +277,7 @@ fn down_nodes(status: &StatusResponse) -> Option<HealthCheck> {
     let down = member_ids(status, is_down);
     let voters = status.nodes.iter().filter(|node| !is_down(node) && !node.non_voting).count();
     if voters <= all / 2 {
-        let (lost, node_ids) = (if down.is_empty() { "" } else { " " }, down.join(" "));
+        let lost: String = down.iter().map(|node| format!(" {node}")).collect();
         return Some(HealthCheck::new(
             CheckCode::NoMajority,
             format!(
@@ -285,7 +285,7 @@ fn down_nodes(status: &StatusResponse) -> Option<HealthCheck> {
                  a network partition, wait. Both sides exchange their writes when \
                  they reconnect.\nIf nodes are stopped, start them (add `--seed HOST:PORT` if \
                  addresses changed).\nOnly if nodes or their disks are permanently lost, run `gramme \
-                 plan unsafe-recover{lost}{node_ids}` to preview the data loss of a recovery."
+                 plan unsafe-recover{lost}` to preview the data loss of a recovery."
             ),
         ));
     }
@@ -296,7 +296,7 @@ fn down_nodes(status: &StatusResponse) -> Option<HealthCheck> {
             "cannot reach {}.\nIf this is a network partition, wait. {first} catches up when it \
              reconnects.\nIf {first} is stopped, start it (add `--seed HOST:PORT` if addresses \
              changed).\nIf {first} is permanently lost, join a new node, and run `gramme plan replace \
-             {first} NEW`, `gramme plan force-remove {first}` and `gramme plan commit`. To continue with \
+             {first} NEW`, `gramme plan force-remove {first}` and `gramme plan commit --id ID`. To continue with \
              fewer nodes, omit the first command.",
             down.join(", ")
         ),
@@ -557,7 +557,7 @@ fn single_replica_partitions(status: &StatusResponse) -> Option<HealthCheck> {
         CheckCode::SingleReplicaPartitions,
         format!(
             "{count} partitions have only one replica, although N = {n}. Run `gramme plan set-replicas \
-             {n}` and `gramme plan commit`."
+             {n}` and `gramme plan commit --id ID`."
         ),
     ))
 }
@@ -607,7 +607,7 @@ fn pending_upgrade(status: &StatusResponse) -> Option<HealthCheck> {
         CheckCode::UpgradePending,
         format!(
             "all members support cluster version {target}, but the cluster is at version {current}. To enable the \
-             new features, run `gramme plan upgrade` and `gramme plan commit`. Afterwards, nodes cannot be downgraded."
+             new features, run `gramme plan upgrade` and `gramme plan commit --id ID`. Afterwards, nodes cannot be downgraded."
         ),
     ))
 }

@@ -136,7 +136,7 @@ pub(crate) enum Command {
     User(UserArgs),
     /// Stage, review and commit changes to the cluster's members and replication
     ///
-    /// Staged changes have no effect until you run `gramme plan commit`. Review them with `gramme plan show`.
+    /// Staged changes have no effect until you run `gramme plan commit --id ID`. Review them with `gramme plan show`.
     ///
     /// `gramme plan show` needs the role read. All other commands need admin.
     Plan(PlanArgs),

@@ -1,6 +1,8 @@
 //! Generates the command sections of `docs/cli-reference.md` from the argument parser, and checks that the file is current.
 //! Does the same for the snapshots of commands, exit codes and JSON keys in `compatibility/interfaces`.
 
+mod advice;
+
 use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::iter::once;

@@ -145,7 +145,7 @@ pub enum PlanError {
     /// Changes cannot be applied directly, because that would invalidate the staged plan. Nothing was changed.
     #[error(
         "other changes are staged on this node; nothing was changed. Review them with `gramme plan show`, and run \
-         `gramme plan commit` or `gramme plan abort` first"
+         `gramme plan commit --id ID` or `gramme plan abort` first"
     )]
     AlreadyStaged,
     /// A layout change names a node that is not a member, or that the staged changes already remove. Nothing

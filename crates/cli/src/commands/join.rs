@@ -55,7 +55,7 @@ pub(crate) fn run(args: &JoinArgs) -> anyhow::Result<()> {
         format!(
             "joined cluster '{cluster}' as {name} ({node}), which owns no partitions yet\n\nstart the node:    \
              gramme node --config {file}\nassign partitions: gramme plan apply FILE, or gramme plan add {name} \
-             and gramme plan commit\nor replace a node: gramme plan replace OLD {name}\n"
+             and gramme plan commit --id ID\nor replace a node: gramme plan replace OLD {name}\n"
         )
         .as_bytes(),
     )

@@ -260,7 +260,7 @@ fn check_cluster(
     ensure!(
         needed <= current,
         "the backup needs cluster version {needed}, but the cluster has version {current}; nothing was restored. \
-         Upgrade the nodes, and run `gramme plan upgrade` and `gramme plan commit`"
+         Upgrade the nodes, and run `gramme plan upgrade` and `gramme plan commit --id ID`"
     );
     let is_implicit = selection.is_everything() && !selection.all;
     let may_have_database = selection.bucket().is_none_or(|bucket| StrictKeys::database(bucket).is_some());

@@ -187,7 +187,7 @@ fn check_no_staged_plan(client: &HttpClient) -> anyhow::Result<()> {
     wait_for("the staged plan", COMMIT_TIMEOUT, is_free).map_err(|_| {
         exit_error(
             REJECTED,
-            "a plan is already staged; run `gramme plan commit` or `gramme plan abort` first",
+            "a plan is already staged; run `gramme plan commit --id ID` or `gramme plan abort` first",
         )
     })
 }
