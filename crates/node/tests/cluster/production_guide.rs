@@ -12,13 +12,14 @@ use anyhow::{Context, ensure};
 use gramme_testkit::ports::free_port;
 use gramme_testkit::supervise;
 use gramme_testkit::supervisor::log_directory;
-use xtask::run::{root, text};
+use xtask::run::{require_packages, root, succeeds, text};
 
 use crate::operations::run_text_in;
 
 /// The QUIC, HTTP and Redis ports in the guide.
 const GUIDE_PORTS: [u16; 3] = [7098, 8098, 6379];
-const START_SERVICE: &str = "sudo systemctl enable --now gramme";
+const START_SERVICE: [&str; 2] = ["sudo systemctl enable --now gramme", "sudo systemctl start gramme"];
+const STOP_SERVICE: &str = "sudo systemctl stop gramme";
 
 #[test]
 fn production_guide_works() -> anyhow::Result<()> {
@@ -34,11 +35,28 @@ fn production_guide_works() -> anyhow::Result<()> {
         servers.push(Server::create(name, work_dir.path(), config)?);
     }
     fs::write(work_dir.path().join("n1/layout.toml"), layout)?;
+    let mut program =
+        code_blocks(&guide, "```python\n").next().context("the guide has no program")?.to_owned();
+    for Server { name, ports: [.., redis_port], .. } in &servers {
+        program =
+            program.replace(&format!("{name}.example.com\", 6379"), &format!("127.0.0.1\", {redis_port}"));
+    }
+    fs::write(work_dir.path().join("visit.py"), program)?;
+    let python = python_with_redis()?;
     let mut page = vec!["```console".to_owned()];
     for line in code_blocks(&guide, "```console\n").flat_map(str::lines) {
-        page.extend(translate_line(line, &servers)?);
+        page.extend(translate_line(&line.replace("python3", python), &servers)?);
     }
     run_text_in(work_dir.path(), &page.join("\n"))
+}
+
+/// Returns a Python interpreter that has redis-py. Only the system's own interpreter sees its packages.
+fn python_with_redis() -> anyhow::Result<&'static str> {
+    let find = || {
+        ["python3", "/usr/bin/python3"].into_iter().find(|python| succeeds(python, &["-c", "import redis"]))
+    };
+    require_packages("redis-py", &["python3-redis"], || find().is_some())?;
+    find().context("redis-py is not installed")
 }
 
 /// Returns the contents of the code blocks that start with `opening_fence`.
@@ -99,8 +117,13 @@ impl Server {
     /// Returns a prompt line that runs `command` in this server's directories, without `sudo` or systemd.
     fn local_command(&self, command: &str) -> String {
         let Self { home_dir, state_dir, .. } = self;
-        if command == START_SERVICE {
-            return format!("$ gramme node --config {state_dir}/gramme.toml 2> {home_dir}/node.log &");
+        if START_SERVICE.contains(&command) {
+            let node = format!("gramme node --config {state_dir}/gramme.toml 2>> {home_dir}/node.log");
+            return format!("$ sh -c 'echo $$ > {home_dir}/pid; exec {node}' &");
+        }
+        if command == STOP_SERVICE {
+            let has_stopped = format!("grep -q 'all data is on disk' {home_dir}/node.log");
+            return format!("$ kill $(cat {home_dir}/pid); until {has_stopped}; do sleep 0.1; done");
         }
         let command = command.replace("sudo -u gramme ", "").replace("/etc/gramme", state_dir);
         format!("$ cd {home_dir} && {command}")
