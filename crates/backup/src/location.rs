@@ -4,7 +4,10 @@
 //! conditional requests, which some S3-compatible services lack. A file is complete and durable once it is visible.
 
 use std::fmt;
+use std::fs::Permissions;
+use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
+use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use bytes::Bytes;
@@ -17,6 +20,8 @@ use serde::{Deserialize, Serialize};
 use tokio::runtime::Runtime;
 
 use crate::s3;
+
+const READ_CLAIM_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// A directory within a location.
 #[derive(Clone, Copy, Debug)]
@@ -138,10 +143,28 @@ impl Location {
     }
 
     pub(crate) fn write(&self, directory: Directory, name: &str, contents: Vec<u8>) -> anyhow::Result<()> {
+        self.runtime.block_on(self.put(directory, name, contents))
+    }
+
+    /// Writes a reader's claim. Gives up early, because a service that is full or partly down can still be read.
+    pub(crate) fn write_read_claim(&self, name: &str, contents: Vec<u8>) -> anyhow::Result<()> {
+        let put = async {
+            tokio::time::timeout(READ_CLAIM_TIMEOUT, self.put(Directory::Pending, name, contents)).await
+        };
+        self.runtime.block_on(put).with_context(|| format!("cannot write to {self}"))??;
+        if let Storage::Local(store) = &self.storage {
+            // Scheduled backups may run as another user. Some file systems have no permissions.
+            let path = store.path_to_filesystem(&self.path(Directory::Pending, name))?;
+            let _ = std::fs::set_permissions(path, Permissions::from_mode(0o644));
+        }
+        Ok(())
+    }
+
+    async fn put(&self, directory: Directory, name: &str, contents: Vec<u8>) -> anyhow::Result<()> {
         let path = self.path(directory, name);
         let written = match &self.storage {
-            Storage::Local(store) => self.runtime.block_on(store.put(&path, contents.into())),
-            Storage::S3(bucket) => self.runtime.block_on(bucket.put(&path, contents.into())),
+            Storage::Local(store) => store.put(&path, contents.into()).await,
+            Storage::S3(bucket) => bucket.put(&path, contents.into()).await,
         };
         written.map(drop).map_err(|error| self.error("write", directory, name, &error))
     }
@@ -196,7 +219,7 @@ impl fmt::Display for Location {
 
 /// Returns `true` if `text` starts like a URL, even a mistyped one such as `s3:backups`.
 fn is_url(text: &str) -> bool {
-    text.contains("://") || text.split('/').next().is_some_and(|first| first.contains(':'))
+    text.contains("://") || ["s3:", "s3//"].iter().any(|start| text.to_lowercase().starts_with(start))
 }
 
 /// Reports a problem that the operation can work around, on standard error.

@@ -39,7 +39,7 @@ impl<'a> ReadClaim<'a> {
         let file = Name::generate(unix_time().as_millis() as u64).json_file();
         let mut stems = manifest.packs.clone();
         stems.push(manifest.name.to_string());
-        let written = location.write(Directory::Pending, &file, serde_json::to_vec(&stems)?);
+        let written = location.write_read_claim(&file, serde_json::to_vec(&stems)?);
         if let Err(error) = &written {
             warn(&format!("a backup with --keep could remove {} while it is read: {error:#}", manifest.name));
         }
@@ -123,7 +123,9 @@ pub fn remove_expired(location: &Location, newest: &Manifest, keep: Duration) ->
     let mut expired = Vec::new();
     for Manifest { name, .. } in manifests.iter().filter(is_expired) {
         if claimed.contains(&name.to_string()) {
-            warn(&format!("keeping {name}, because a restore or export of it has not finished"));
+            warn(&format!(
+                "keeping {name}, because a restore or export of it is running or was interrupted; see {location}/pending"
+            ));
         } else {
             location.delete(Directory::Manifests, &name.json_file())?;
             expired.push(name.clone());

@@ -26,8 +26,10 @@ use crate::location::warn;
 const ADVICE: &str = "\nCheck that the bucket exists, and the variables AWS_ACCESS_KEY_ID, \
     AWS_SECRET_ACCESS_KEY, AWS_REGION, AWS_ENDPOINT_URL and AWS_CA_BUNDLE";
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// The time without progress after which a request is repeated on another connection.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+/// The times without progress after which a request is repeated on another connection. A stalled upload times out about
+/// three times, because the socket first accepts parts of a write.
+const READ_TIMEOUT: Duration = Duration::from_secs(60);
+const WRITE_TIMEOUT: Duration = Duration::from_secs(20);
 /// The maximum size of a response. The largest files are packs that end with a row of the maximum size.
 const MAX_RESPONSE_BYTES: u64 = 256 << 20;
 
@@ -36,7 +38,8 @@ const RETRY_TIMEOUT: Duration = Duration::from_secs(600);
 /// The minimum time between two warnings about retries.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 /// The codes of the temporary errors that S3 reports with the status 400 or 409.
-const TEMPORARY_CODES: [&str; 8] = [
+const TEMPORARY_CODES: [&str; 9] = [
+    "BadDigest",
     "ConditionalRequestConflict",
     "IncompleteBody",
     "KMS.ThrottlingException",
@@ -46,27 +49,31 @@ const TEMPORARY_CODES: [&str; 8] = [
     "Throttling",
     "ThrottlingException",
 ];
-const CHECKSUM_HEADER: &str = "x-amz-checksum-sha256";
 
 /// The clients of one bucket.
 #[derive(Debug)]
 pub(crate) struct Bucket {
     pub(crate) store: AmazonS3,
     store_with_checksums: AmazonS3,
+    omits_checksums: AtomicBool,
     service: Arc<ServiceState>,
 }
 
 impl Bucket {
     /// Writes a file. Object Lock requires a checksum header, but some compatible services reject it.
     pub(crate) async fn put(&self, path: &Path, contents: PutPayload) -> object_store::Result<PutResult> {
-        let rejects_checksums = || self.service.rejects_checksums.load(Ordering::Relaxed);
-        if !rejects_checksums() {
-            let result = self.store_with_checksums.put(path, contents.clone()).await;
-            if result.is_ok() || !rejects_checksums() {
-                return result;
-            }
+        if self.omits_checksums.load(Ordering::Relaxed) {
+            return self.store.put(path, contents).await;
         }
-        self.store.put(path, contents).await
+        let result = self.store_with_checksums.put(path, contents.clone()).await;
+        if result.is_err()
+            && self.service.has_rejected_request.load(Ordering::Relaxed)
+            && let Ok(written) = self.store.put(path, contents).await
+        {
+            self.omits_checksums.store(true, Ordering::Relaxed);
+            return Ok(written);
+        }
+        result
     }
 }
 
@@ -74,7 +81,8 @@ impl Bucket {
 #[derive(Debug, Default)]
 struct ServiceState {
     has_sent_temporary_error: AtomicBool,
-    rejects_checksums: AtomicBool,
+    /// Whether a request was invalid or not implemented, as opposed to forbidden.
+    has_rejected_request: AtomicBool,
     last_warning: Mutex<Option<Instant>>,
 }
 
@@ -116,7 +124,7 @@ pub(crate) async fn connect(bucket: &str, prefix: &Path) -> anyhow::Result<Bucke
     }
     listed.map_err(|error| anyhow::anyhow!("cannot list s3://{bucket}/{prefix}: {error}{ADVICE}"))?;
     let store_with_checksums = builder.with_checksum_algorithm(Checksum::SHA256).build().map_err(invalid)?;
-    Ok(Bucket { store, store_with_checksums, service })
+    Ok(Bucket { store, store_with_checksums, omits_checksums: AtomicBool::new(false), service })
 }
 
 /// Returns the certificates in the file `AWS_CA_BUNDLE`, or the built-in ones if the variable is not set.
@@ -149,8 +157,8 @@ impl HttpConnector for Connector {
         let timeout = timeout.and_then(|text| humantime::parse_duration(&text).ok());
         let config = ureq::Agent::config_builder()
             .timeout_connect(timeout.or(Some(CONNECT_TIMEOUT)))
-            .timeout_per_read(Some(IDLE_TIMEOUT))
-            .timeout_per_write(Some(IDLE_TIMEOUT))
+            .timeout_per_read(Some(READ_TIMEOUT))
+            .timeout_per_write(Some(WRITE_TIMEOUT))
             .http_status_as_error(false)
             .max_redirects(0)
             .tls_config(TlsConfig::builder().root_certs(self.roots.clone()).build());
@@ -167,7 +175,6 @@ struct Service {
 impl Service {
     /// Sends a request once. A temporary error has the kind [`HttpErrorKind::Request`], which `object_store` retries.
     fn send(&self, request: Request<&[u8]>) -> Result<Response<Vec<u8>>, HttpError> {
-        let has_checksum = request.headers().contains_key(CHECKSUM_HEADER);
         // Even an empty body would add a header that some services reject in a GET or DELETE.
         let response = match request.body().is_empty() && request.method() != "PUT" {
             true => self.agent.run(request.map(|_| ())),
@@ -180,8 +187,8 @@ impl Service {
             let message = format!("{}: {:.300}", parts.status, String::from_utf8_lossy(&body));
             return Err(HttpError::new(HttpErrorKind::Request, std::io::Error::other(message)));
         }
-        if has_checksum && matches!(parts.status, StatusCode::BAD_REQUEST | StatusCode::NOT_IMPLEMENTED) {
-            self.state.rejects_checksums.store(true, Ordering::Relaxed);
+        if matches!(parts.status, StatusCode::BAD_REQUEST | StatusCode::NOT_IMPLEMENTED) {
+            self.state.has_rejected_request.store(true, Ordering::Relaxed);
         }
         Ok(Response::from_parts(parts, body))
     }
@@ -222,8 +229,6 @@ fn is_temporary(status: StatusCode, body: &[u8]) -> bool {
 /// Converts an error so that only temporary ones are retried. All requests of a backup can be repeated.
 fn classify(error: ureq::Error) -> HttpError {
     let kind = match &error {
-        // This is how a rejected certificate is reported.
-        ureq::Error::Io(cause) if cause.kind() == std::io::ErrorKind::InvalidData => HttpErrorKind::Unknown,
         ureq::Error::Io(_)
         | ureq::Error::Timeout(_)
         | ureq::Error::HostNotFound

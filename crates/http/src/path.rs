@@ -237,7 +237,7 @@ impl BucketName {
             && let Err(error) = BucketType::default_for(&bucket)
         {
             return Err(HttpError::bad_path(&format!(
-                "{error}. Add /types/redis or /types/default to the path"
+                "{error}. Start the path with /types/TYPE, or with /admin/explain/types/TYPE"
             )));
         }
         Ok(Self { bucket_type: type_name(bucket_type)?, bucket, has_type: bucket_type.is_some() })

@@ -107,10 +107,10 @@ pub(crate) struct Selection {
     /// Restore only this Redis database, including its strict keys
     #[arg(long, value_name = "NUMBER", value_parser = parse_database, conflicts_with_all = ["bucket_type", "bucket"])]
     db: Option<String>,
-    /// Restore only buckets of this type (default: all types)
+    /// Restore only buckets of this type (default: the same as for `gramme get` if a bucket is named, or else all types)
     #[arg(long = "type", value_name = "TYPE", value_parser = type_parser())]
     pub(crate) bucket_type: Option<BucketType>,
-    /// Restore only the buckets with this name
+    /// Restore only this bucket
     #[arg(long)]
     bucket: Option<OsString>,
     /// Restore only the keys that start with this prefix
@@ -136,7 +136,7 @@ impl Selection {
 
     /// Returns `true` if the options for types select a bucket of `stored_type`. An empty name stands for the type itself.
     pub(crate) fn has_type(&self, stored_type: &str, bucket: &[u8]) -> bool {
-        let only = if self.db.is_some() { Some(BucketType::Redis) } else { self.bucket_type };
+        let only = self.bucket_type.or_else(|| self.bucket().map(BucketType::implied_by));
         only.is_none_or(|only| only.includes(stored_type, bucket))
     }
 
@@ -144,7 +144,12 @@ impl Selection {
     pub(crate) fn is_name_of(&self, argument: &OsStr, key: &Key) -> bool {
         let name = argument.as_bytes();
         match name.iter().position(|byte| *byte == b'/').filter(|_| self.bucket().is_none()) {
-            Some(at) => name[..at] == *key.bucket() && name[at + 1..] == *key.key(),
+            Some(at) => {
+                let bucket_type = self.bucket_type.unwrap_or_else(|| BucketType::implied_by(&name[..at]));
+                name[..at] == *key.bucket()
+                    && name[at + 1..] == *key.key()
+                    && bucket_type.includes(key.bucket_type(), key.bucket())
+            }
             None => name == key.key(),
         }
     }

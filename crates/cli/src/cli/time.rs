@@ -18,10 +18,11 @@ pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
 /// Other backup tools read `m` as months, and `s` is easily typed for `d`. Either mistake would remove the whole history.
 pub(crate) fn parse_retention(text: &str) -> Result<Duration, String> {
     let mut units = text.split(|character: char| !character.is_alphabetic());
-    if units.any(|unit| ["m", "s", "ms"].contains(&unit)) {
-        return Err("use a unit that cannot be mistaken, as in 3months, 30d, 12h, 90min or 30sec".to_owned());
-    }
-    parse_duration(text)
+    let has_short_unit = units.any(|unit| ["m", "s", "ms", "us", "ns"].contains(&unit));
+    let duration = parse_duration(text).ok().filter(|_| !has_short_unit);
+    duration.ok_or_else(|| {
+        "use a unit that cannot be mistaken, as in 3months, 30d, 12h, 90min or 30sec".to_owned()
+    })
 }
 
 /// Parses a request timeout from 1 ms to 10 minutes, and returns it in milliseconds.

@@ -14,6 +14,7 @@ pub(crate) fn run(args: &ExplainArgs) -> anyhow::Result<()> {
     let client = HttpClient::new(&args.endpoint, Duration::from_secs(1))?;
     let body = client.admin("GET", &explain_path(&args.name))?;
     let explained: ExplainResponse = parse_json(&body)?;
+    // The check reads the key, which would repair any versions.
     if explained.preference_list.iter().flat_map(|replica| &replica.versions).all(Vec::is_empty) {
         check_other_types(&client, &args.name)?;
     }

@@ -75,11 +75,7 @@ pub(crate) fn read(
     r: Option<String>,
     session: &[String],
 ) -> anyhow::Result<Versions> {
-    let versions = parse_versions(&client.send(&read_request(key, r, session))?)?;
-    if versions.is_absent() {
-        check_other_types(client, &key.name)?;
-    }
-    Ok(versions)
+    parse_versions(&client.send(&read_request(key, r, session))?)
 }
 
 fn read_request(key: &KeyArgs, r: Option<String>, session: &[String]) -> HttpRequest<'static> {
@@ -177,6 +173,7 @@ pub(crate) fn run(args: &GetArgs) -> anyhow::Result<()> {
         Output::Raw | Output::Table => {}
     }
     if read.is_absent() {
+        check_other_types(&client, &args.key.name)?;
         let message = if read.versions.is_empty() { "not found" } else { "the key was deleted" };
         return Err(exit_error(NOT_FOUND, format!("{}: {message}", args.key.name.path)));
     }

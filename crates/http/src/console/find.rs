@@ -8,7 +8,7 @@ use futures_util::future::try_join_all;
 use gramme_admin::explain::ReplicaVersions;
 use gramme_admin::names::NodeNames;
 use gramme_admin::status::StatusResponse;
-use gramme_api::REDIS_DATABASES;
+use gramme_api::{REDIS_DATABASES, StrictKeys};
 use gramme_object::{Key, REDIS_TYPE, STRICT_TYPE};
 use gramme_runtime::driver::Handle;
 use hyper::http::request::Parts;
@@ -80,7 +80,10 @@ fn readings(input: &[u8]) -> Result<Vec<Key>, HttpError> {
     let mut keys = Vec::new();
     let as_path = std::str::from_utf8(input).ok().and_then(|input| path::parse(input).ok());
     if let Some(Resource::Object(ObjectName { bucket, key })) = as_path {
-        keys.push(Key::new(&bucket.bucket_type, &bucket.bucket, key));
+        keys.push(Key::new(&bucket.bucket_type, &bucket.bucket, &key));
+        if bucket.bucket_type == REDIS_TYPE && StrictKeys::database(&bucket.bucket).is_some() {
+            keys.push(Key::new(STRICT_TYPE, &bucket.bucket, &key));
+        }
     } else {
         for (bucket_type, _) in BUCKET_TYPES {
             let rest = input.strip_prefix(format!("/types/{bucket_type}/").as_bytes()).unwrap_or(input);

@@ -10,7 +10,7 @@ use gramme_admin::explain::{
 use gramme_admin::names::NodeNames;
 use gramme_admin::sanitize::encode_segment;
 use gramme_admin::status::StatusResponse;
-use gramme_api::{ClientGet, GetResult};
+use gramme_api::{ClientGet, GetResult, StrictKeys};
 use gramme_object::{
     Content, HyperLogLog, Key, MemberRange, Timestamp, ValueView, VisibleObject, VisibleSibling, version_etag,
 };
@@ -49,10 +49,20 @@ pub(super) async fn render(handle: &Handle, key: &Key, offset: usize, status: &S
         section {
             (data::breadcrumbs(key.bucket_type(), Some(key.bucket())))
             h2 { "Key " (text::name(key.key())) }
+            @if let Some(visible) = visible_twin(handle, key) {
+                p.warning { "This key is hidden from Redis clients. For this name, they use " (data::key_link(&visible)) "." }
+            }
             (versions)
         }
         (replicas)
     }
+}
+
+/// Returns the key that Redis clients use for the name of `key`, if that is another one.
+fn visible_twin(handle: &Handle, key: &Key) -> Option<Key> {
+    let patterns = handle.shared.strict_keys().filter(|patterns| patterns.is_hidden(key))?;
+    let bucket_type = patterns.bucket_type(StrictKeys::database(key.bucket())?, key.key());
+    Key::new(bucket_type, key.bucket(), key.key()).ok()
 }
 
 fn stored_bytes(found: &GetResult) -> usize {

@@ -75,6 +75,33 @@ fn commands_name_forgotten_type() -> anyhow::Result<()> {
 }
 
 #[test]
+fn keys_with_similar_names_are_not_confused() -> anyhow::Result<()> {
+    supervise!();
+    let (cluster, mut redis) = start()?;
+    let run = |command: &str, code, part| expect(&cluster, command, code, part);
+    let saved = text(&cluster.state.path().join("saved"));
+    for name in ["0/session --type default", "0/session --type strict", "3/k --type lww"] {
+        run(&format!("put {name} other"), 0, "")?;
+    }
+    ensure!(!run("export 0", 0, "lock")?.contains("other"));
+    run("delete 3/k --blind", 2, "--type lww")?;
+    run(&format!("backup {saved} --create"), 0, "")?;
+    run("put 0/session --type default newer", 0, "")?;
+    for selection in ["--key 0/session", "--bucket 0"] {
+        run(
+            &format!("restore {saved} {selection} --existing replace"),
+            0,
+            "cannot see 1 of the strict keys",
+        )?;
+        run("get 0/session --type default", 0, "newer")?;
+    }
+    redis.expect("SET api/users 1", "+OK|")?;
+    run("delete api/users", 2, "Name it as 0/api/users")?;
+    run("delete 0/api/users", 0, "")?;
+    redis.expect("EXISTS api/users", ":0|")
+}
+
+#[test]
 fn programs_cannot_miss_keys_of_redis_clients() -> anyhow::Result<()> {
     supervise!();
     let (cluster, mut redis) = start()?;
@@ -90,6 +117,13 @@ fn programs_cannot_miss_keys_of_redis_clients() -> anyhow::Result<()> {
     node.get("/types/default/buckets/0/keys/session")?.assert_status(404)?;
     node.get("/buckets/16/keys/session")?.assert_status(404)?;
     node.get("/types/redis/buckets/0/keys/lock")?.assert_body(b"ann")?;
+    for (query, part) in [
+        ("find=/types/redis/buckets/0/keys/lock", ">ann<"),
+        ("type=redis&bucket=0&key=lock", "hidden from Redis"),
+    ] {
+        let page = String::from_utf8(node.get(&format!("/console/data?{query}"))?.body)?;
+        ensure!(page.contains(part), "{page}");
+    }
 
     let config = Config::from_cluster_json(&cluster.cluster_json())?;
     tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {

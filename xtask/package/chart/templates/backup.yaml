@@ -34,7 +34,7 @@ spec:
           containers:
             - name: backup
               image: {{ .Values.image | quote }}
-              args: {{ concat (list "backup" .Values.backup.location) (ternary (list "--create") (list) .Values.backup.create) .Values.backup.options | toStrings | toJson }}
+              args: {{ concat (list "backup" .Values.backup.location) (ternary (list "--create") (list) (eq (toString .Values.backup.create) "true")) .Values.backup.options | toStrings | toJson }}
               env:
                 - { name: GRAMME_ENDPOINT, value: "{{ .Release.Name }}:8098" }
                 - { name: GRAMME_CACERT, value: /ca/ca.pem }

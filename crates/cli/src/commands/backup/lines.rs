@@ -18,6 +18,7 @@ use base64::engine::general_purpose::STANDARD;
 use gramme_admin::collection::Collection;
 use gramme_admin::rows::Row;
 use gramme_admin::sanitize::escape_json;
+use gramme_api::StrictKeys;
 use gramme_backup::{Location, ReadClaim, Reader};
 use gramme_config::exit::{UNHEALTHY, USAGE, exit_error};
 use gramme_config::time::unix_time;
@@ -29,9 +30,9 @@ use gramme_vclock::{Actor, Context as CausalContext, Dot};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
-use super::history;
 use super::restore::{Batch, Target};
 use super::source::Source;
+use super::{history, properties};
 use crate::cli::{ExportArgs, ImportArgs};
 use crate::logging::print_stderr;
 
@@ -199,15 +200,18 @@ struct Printer<'a> {
 
 impl Printer<'_> {
     /// Returns `true` if `key` is to be printed. Records its type if only that differs.
-    fn select(&mut self, key: &Key) -> bool {
+    fn select(&mut self, key: &Key, strict_keys: &StrictKeys) -> bool {
         let ExportArgs { bucket, type_arg, .. } = self.args;
-        let includes_key = |bucket_type: BucketType| bucket_type.includes(key.bucket_type(), key.bucket());
+        let includes_key = |bucket_type: BucketType| {
+            let is_hidden = bucket_type == BucketType::Redis && strict_keys.is_hidden(key);
+            bucket_type.includes(key.bucket_type(), key.bucket()) && !is_hidden
+        };
         let Some(bucket) = bucket else { return type_arg.given.is_none_or(includes_key) };
         if key.bucket() != bucket.as_bytes() {
             return false;
         }
         let is_selected = includes_key(type_arg.of(bucket));
-        if !is_selected && type_arg.given.is_none() {
+        if type_arg.given.is_none() && key.bucket_type() != type_arg.of(bucket).name() && !is_selected {
             self.other_type = Some(key.bucket_type().to_owned());
         }
         is_selected
@@ -242,12 +246,13 @@ pub(crate) fn export(args: &ExportArgs) -> anyhow::Result<()> {
 
 fn export_cluster(args: &ExportArgs, printer: &mut Printer<'_>) -> anyhow::Result<()> {
     let source = Source::start(&args.endpoint, true, MAX_HANDOFF_WAIT)?;
+    let strict_keys = properties::strict_keys(&source.properties);
     for partition in 0..source.partitions {
         if source.leaves(partition)?.is_empty() {
             continue;
         }
         source.rows(partition, source.partition_hashes(partition), |row| {
-            if printer.select(&row.key) {
+            if printer.select(&row.key, &strict_keys) {
                 printer.print(&row.key, &source.visible(&row.key, Object::decode(&row.object)?))?;
             }
             Ok(())
@@ -266,8 +271,7 @@ fn export_backup(args: &ExportArgs, location: &Location, printer: &mut Printer<'
     let _claim = ReadClaim::new(location, &manifest)?;
     let time_ms = if args.include_expired { manifest.started_at_ms } else { unix_time().as_millis() as u64 };
     let reader = Reader::open(location, manifest, &identities)?;
-    // This reports a wrong private key once, instead of for each pack.
-    reader.settings()?;
+    let strict_keys = properties::strict_keys(&reader.settings()?.properties);
     let mut expired_keys = 0;
     let mut unreadable_packs = 0;
     for pack in reader.packs() {
@@ -276,7 +280,7 @@ fn export_backup(args: &ExportArgs, location: &Location, printer: &mut Printer<'
                 unreadable_packs += 1;
                 break;
             };
-            if printer.select(&row.key) {
+            if printer.select(&row.key, &strict_keys) {
                 // The backup has already resolved the conflicts of last-write-wins buckets.
                 let resolution = ConflictResolution::for_key(&row.key, true);
                 let object = Object::decode(&row.object)?
@@ -342,6 +346,9 @@ pub(crate) fn import(args: &ImportArgs) -> anyhow::Result<()> {
     }
     target.send(&mut batch)?;
     batch.totals.print(args.existing, false)?;
+    if batch.totals.has_expired_keys() {
+        print_stderr("gramme: to write the expired values with a new TTL, add --renew-expired TTL");
+    }
     batch.totals.check()
 }
 

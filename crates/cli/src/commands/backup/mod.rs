@@ -46,8 +46,7 @@ pub(crate) fn run(args: &BackupArgs) -> anyhow::Result<()> {
         );
     }
     let began = Instant::now();
-    let location =
-        if args.create { Location::create(&args.location)? } else { open_existing(&args.location)? };
+    let location = if args.create { create(&args.location)? } else { open_existing(&args.location)? };
     let mut source = Source::start(&args.endpoint, args.partial, args.max_wait)?;
     let mut taken = take(args, &source, &location);
     if taken.is_err() && source.is_split() {
@@ -83,6 +82,16 @@ pub(crate) fn run(args: &BackupArgs) -> anyhow::Result<()> {
     Ok(())
 }
 
+fn create(text: &str) -> anyhow::Result<Location> {
+    let location = Location::create(text)?;
+    if !location.names()?.is_empty() {
+        print_stderr(
+            "gramme: the location exists; remove --create, so that a wrong path or an unmounted disk causes an error",
+        );
+    }
+    Ok(location)
+}
+
 /// Opens a location that contains backups. A mistyped path or an unmounted disk must not count as a successful backup.
 fn open_existing(text: &str) -> anyhow::Result<Location> {
     match Location::open(text) {
@@ -91,8 +100,9 @@ fn open_existing(text: &str) -> anyhow::Result<Location> {
         _ => {}
     }
     let advice = match text {
-        "list" | "verify" => format!("To {text} backups, run `gramme backup LOCATION --{text}`"),
-        _ => "Check the path, or add --create to start a new location".to_owned(),
+        "list" => "To list backups, run `gramme backup LOCATION --list`",
+        "verify" => "To verify backups, run `gramme backup LOCATION --verify`",
+        _ => "Check the path, or add --create to start a new location",
     };
     Err(exit_error(
         NOT_FOUND,

@@ -3,7 +3,8 @@
 use anyhow::{Context, ensure};
 use gramme_admin::backup::SavedProperties;
 use gramme_admin::sanitize::encode_segment;
-use gramme_api::STRICT_KEYS;
+use gramme_api::{REDIS_DATABASES, STRICT_KEYS, Scope, StrictKeys};
+use gramme_object::REDIS_TYPE;
 use serde_json::Value;
 
 use super::source::successful;
@@ -113,6 +114,19 @@ impl Differences {
         }
         Ok(is_complete)
     }
+}
+
+/// Returns the patterns of all Redis databases among `all` properties.
+pub(super) fn strict_keys(all: &[SavedProperties]) -> StrictKeys {
+    let mut patterns = StrictKeys::default();
+    for bucket in REDIS_DATABASES.map(Some).into_iter().chain([None]) {
+        let path = path(REDIS_TYPE, bucket.map(str::as_bytes));
+        let saved = all.iter().find(|saved| saved.path == path);
+        let scope = Scope { bucket_type: REDIS_TYPE.to_owned(), bucket: bucket.map(Into::into) };
+        patterns
+            .set(&scope, saved.and_then(|saved| saved.body.props.get(STRICT_KEYS)?.as_str()?.parse().ok()));
+    }
+    patterns
 }
 
 fn has_strict_keys(properties: &SavedProperties) -> bool {

@@ -7,13 +7,13 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use anyhow::ensure;
-use gramme_admin::backup::{Existing, Outcome, RejectedKey, RestoreResponse};
+use gramme_admin::backup::{Existing, Outcome, RejectedKey, RestoreResponse, SavedUsers};
 use gramme_admin::rows::Row;
 use gramme_api::StrictKeys;
 use gramme_backup::{Location, Manifest, Pack, ReadClaim, Reader};
 use gramme_config::exit::{NOT_FOUND, REJECTED, exit_error};
 
-use super::properties::Differences;
+use super::properties::{self, Differences};
 use super::source::{successful, wait_for_handoff, with_retries};
 use super::{history, in_parallel, indexes, progress_bar, users};
 use crate::cli::{Endpoint, RestoreArgs, Selection};
@@ -30,11 +30,14 @@ const START_PATIENCE: Duration = Duration::from_secs(10);
 const MAX_BATCH_ROWS: usize = 500;
 const MAX_BATCH_BYTES: usize = 1 << 20;
 const MAX_CONCURRENT_PACKS: usize = 4;
+const SELECTION_HINT: &str = " (a bucket of another type than `default` needs --type, a key with a slash needs its bucket, and \
+     --prefix does not include the bucket)";
 
 /// The destination cluster of a restore or import, which receives rows in batches.
 pub(super) struct Target {
     client: HttpClient,
     path: String,
+    strict_keys: StrictKeys,
 }
 
 /// The rows buffered for the next restore request, and the totals of earlier requests.
@@ -53,6 +56,8 @@ pub(super) struct Totals {
     pub(super) rejected: u64,
     /// The keys of the backup, selected or not, whose files could not be read.
     unreadable: u64,
+    /// The strict keys of databases whose patterns do not match them.
+    hidden: u64,
     /// The arguments of `--key` that the backup has.
     named_keys: BTreeSet<OsString>,
 }
@@ -65,6 +70,7 @@ impl Totals {
             .for_each(|(outcome, keys)| *self.outcomes.entry(outcome).or_default() += keys);
         self.rejected += other.rejected;
         self.unreadable += other.unreadable;
+        self.hidden += other.hidden;
         self.named_keys.extend(other.named_keys);
     }
 
@@ -76,13 +82,18 @@ impl Totals {
                 "gramme: keys in buckets without siblings cannot keep both values; see --existing replace",
             );
         }
-        if self.outcomes.contains_key(&Outcome::Expired) {
-            print_stderr(
-                "gramme: `gramme import --renew-expired 1d` can write expired values. To read them from a backup, run \
-                 `gramme export --backup LOCATION --include-expired`",
-            );
+        if self.hidden > 0 && !is_dry_run {
+            print_stderr(&format!(
+                "gramme: Redis clients cannot see {} of the strict keys, because no pattern matches them; run `gramme props \
+                 DATABASE strict_keys=PATTERNS`",
+                self.hidden
+            ));
         }
         Ok(())
+    }
+
+    pub(super) fn has_expired_keys(&self) -> bool {
+        self.outcomes.contains_key(&Outcome::Expired)
     }
 
     /// Fails if some keys were not written. Called after all other keys have been.
@@ -146,12 +157,14 @@ impl Target {
             }
             path += &format!("&delivered_at={:x}", start.started_at_ms);
         }
-        Ok(Self { client, path })
+        let strict_keys = fetch_strict_keys(&client)?;
+        Ok(Self { client, path, strict_keys })
     }
 
     pub(super) fn add(&self, batch: &mut Batch, row: &Row) -> anyhow::Result<()> {
         row.write_to(&mut batch.body);
         batch.rows += 1;
+        batch.totals.hidden += u64::from(row.key.is_strict() && self.strict_keys.is_hidden(&row.key));
         if batch.rows >= MAX_BATCH_ROWS || batch.body.len() >= MAX_BATCH_BYTES {
             self.send(batch)
         } else {
@@ -173,6 +186,10 @@ impl Target {
             .for_each(|RejectedKey { key, reason }| print_stderr(&format!("gramme: {key}: {reason}")));
         Ok(())
     }
+}
+
+fn fetch_strict_keys(client: &HttpClient) -> anyhow::Result<StrictKeys> {
+    Ok(properties::strict_keys(&client.get_json::<Vec<_>>(properties::ALL_PATH)?))
 }
 
 fn request(path: String, body: Vec<u8>) -> HttpRequest<'static> {
@@ -200,7 +217,7 @@ pub(crate) fn run(args: &RestoreArgs) -> anyhow::Result<()> {
     if manifest.keys == 0 && !selection.no_keys {
         return lacks("no keys");
     }
-    let target = Target::new(
+    let mut target = Target::new(
         &args.endpoint,
         args.existing,
         args.allow_unreachable || selection.no_keys,
@@ -214,6 +231,7 @@ pub(crate) fn run(args: &RestoreArgs) -> anyhow::Result<()> {
     let missing_indexes = indexes::find_missing(&target.client, &settings.indexes, selection)?;
     let sets_properties = args.properties && !args.dry_run;
     let lacks_properties = sets_properties && !differences.restore(&target.client)?;
+    target.strict_keys = fetch_strict_keys(&target.client)?;
     // Indexes come before the keys, so that the nodes index each key as they store it, and need no second scan.
     let lacks_indexes = sets_properties && !indexes::restore(&target.client, &missing_indexes)?;
     let totals =
@@ -227,15 +245,17 @@ pub(crate) fn run(args: &RestoreArgs) -> anyhow::Result<()> {
     }
     let totals = totals?;
     totals.print(args.existing, args.dry_run)?;
+    if totals.has_expired_keys() {
+        print_stderr(&format!(
+            "gramme: to recover expired values, run `gramme export BUCKET --backup {location} --name {} --include-expired`, \
+             and pass only the lines that you need to `gramme import --renew-expired 1d`",
+            manifest.name
+        ));
+    }
     differences.report(args.properties, args.dry_run)?;
     indexes::report(&missing_indexes, args.properties, args.dry_run)?;
     // Users come last, so that applications cannot connect to a new cluster before it has their data.
-    match (args.users, args.dry_run) {
-        (true, true) => users::list(&settings.users)?,
-        (true, false) => users::restore(&target.client, &settings.users)?,
-        (false, _) if selection.is_everything() => users::report_missing(&target.client, &settings.users),
-        (false, _) => {}
-    }
+    restore_users(args, &target.client, &settings.users)?;
     totals.check()?;
     ensure!(
         !lacks_properties && !lacks_indexes,
@@ -243,9 +263,23 @@ pub(crate) fn run(args: &RestoreArgs) -> anyhow::Result<()> {
          --properties"
     );
     if let Some(key) = selection.key.iter().find(|key| !totals.named_keys.contains(*key)) {
-        return lacks(&format!("no such key {}", key.display()));
+        return lacks(&format!("no such key {}{SELECTION_HINT}", key.display()));
     }
-    if totals.outcomes.is_empty() && !selection.no_keys { lacks("no such keys") } else { Ok(()) }
+    if totals.outcomes.is_empty() && !selection.no_keys {
+        lacks(&format!("no such keys{SELECTION_HINT}"))
+    } else {
+        Ok(())
+    }
+}
+
+fn restore_users(args: &RestoreArgs, client: &HttpClient, saved: &SavedUsers) -> anyhow::Result<()> {
+    match (args.users, args.dry_run) {
+        (true, true) => users::list(saved)?,
+        (true, false) => users::restore(client, saved)?,
+        (false, _) if args.selection.is_everything() => users::report_missing(client, saved),
+        (false, _) => {}
+    }
+    Ok(())
 }
 
 /// Fails if the cluster cannot take the backup, or if the restore needs an option that confirms the operator's intent.
@@ -263,13 +297,13 @@ fn check_cluster(
          Upgrade the nodes, and run `gramme plan upgrade` and `gramme plan commit --id ID`"
     );
     let is_implicit = selection.is_everything() && !selection.all;
-    let may_have_database = selection.bucket().is_none_or(|bucket| StrictKeys::database(bucket).is_some());
+    let is_database = selection.bucket().and_then(StrictKeys::database).is_some();
     let message = if args.dry_run || selection.no_keys {
         return Ok(());
     } else if is_implicit && status.nodes.iter().any(|node| node.keys != Some(0)) {
         "the cluster has data, and a full restore brings back every key that was deleted since the backup, such as ended \
          sessions. Nothing was restored. Select keys with --db, --type, --bucket, --prefix or --key, or add --all"
-    } else if may_have_database
+    } else if (selection.is_everything() || is_database)
         && selection.bucket_type.is_none()
         && differences.keeps_other_strict_keys(args.properties)
     {

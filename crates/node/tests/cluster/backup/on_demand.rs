@@ -137,6 +137,8 @@ fn backups_survive_faults_of_service() -> anyhow::Result<()> {
     expect(&fail_first(".settings ", temporary)?, "backup", "retrying")?;
     expect(&fail_first("list-type", vec![Fault::Reject(503, "SlowDown"); 12])?, "backup", "SlowDown")?;
     expect(&fail_first(".rows ", vec![Fault::Truncate, Fault::Stall])?, "restore --all", "1 unchanged")?;
+    let full = fail_always(|head| head.starts_with("put"), 507, "StorageFull")?;
+    expect(&full, "restore --all", "could remove")?;
     let read_only = fail_always(|head| !head.starts_with("get"), 403, "AccessDenied")?;
     expect(&read_only, "restore --all", "could remove")
 }
