@@ -50,6 +50,16 @@ pub struct PutUserRequest {
     pub keep_old_until: Option<u64>,
 }
 
+/// The body of `PATCH /admin/users/{name}`, which replaces a user's permissions and keeps its secrets.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct PermissionsRequest {
+    #[serde(with = "role_name")]
+    pub role: Role,
+    /// The buckets that the user can access. An empty list allows all buckets.
+    pub buckets: Vec<String>,
+}
+
 /// Serializes a role as its name.
 mod role_name {
     use gramme_api::Role;

@@ -9,7 +9,7 @@ use gramme_object::{BucketPolicy, limits};
 use gramme_quorum::{NamedNode, Quorum};
 
 use crate::strict_keys::{KeyPatterns, STRICT_KEYS};
-use crate::user::{Login, User};
+use crate::user::{Access, Login, User};
 
 pub use gramme_object::DEFAULT_TYPE;
 
@@ -329,6 +329,12 @@ pub enum PropertiesChange {
     CreateIndex(gramme_index::Definition),
     /// Drops a secondary index. The scope is [`Scope::index`].
     DropIndex,
+    /// Replaces the permissions of an existing user, and keeps its secrets.
+    Permissions {
+        access: Access,
+        /// The admin who requests the change, or `None` for the node's operator.
+        author: Option<Arc<Login>>,
+    },
     /// Adds, replaces or removes a user.
     User {
         /// The new account, or `None` to remove it.

@@ -332,6 +332,22 @@ pub(crate) enum UserCommand {
         #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
         keep_old: Option<Duration>,
     },
+    /// Change the role or the buckets of the user NAME, and keep its secret
+    #[command(group(clap::ArgGroup::new("permissions").required(true).multiple(true)))]
+    SetPermissions {
+        /// The user's name
+        name: String,
+        /// The user's new role (default: unchanged)
+        #[arg(long, group = "permissions", value_parser = gramme_api::Role::ALL.map(gramme_api::Role::name))]
+        role: Option<String>,
+        /// A bucket, or a prefix such as 'session*', to restrict the user to. Repeat it for each bucket, including those
+        /// that the user is to keep (default: unchanged)
+        #[arg(long = "bucket", value_name = "NAME", group = "permissions")]
+        buckets: Vec<String>,
+        /// Remove the restriction to buckets
+        #[arg(long, group = "permissions", conflicts_with = "buckets")]
+        all_buckets: bool,
+    },
     /// List all users with their roles, buckets and expiry times
     List,
     /// Remove the user NAME. The user's secrets are rejected from then on, and their connections are closed

@@ -488,7 +488,7 @@ impl HttpClient {
         for (name, value) in &http_request.headers {
             request = request.header(*name, value);
         }
-        let mut response = if matches!(http_request.method, "PUT" | "POST") {
+        let mut response = if matches!(http_request.method, "PUT" | "POST" | "PATCH") {
             self.run(request.body(&http_request.body[..])?, timeout + TIMEOUT_GRACE)?
         } else {
             self.run(request.body(())?, timeout + TIMEOUT_GRACE)?

@@ -424,6 +424,13 @@ impl Buckets {
                 }))
             }
             PropertiesChange::User { user: None, .. } if is_user => Content::User(None),
+            PropertiesChange::Permissions { access, .. } if is_user => {
+                access.validate().map_err(PropertiesError::Invalid)?;
+                let missing =
+                    || PropertiesError::Invalid("the user does not exist; nothing was changed".to_owned());
+                let before = newest.and_then(MetadataRecord::user).ok_or_else(missing)?;
+                Content::User(Some(User { access: access.clone(), ..before.clone() }))
+            }
             PropertiesChange::CreateIndex(definition) => {
                 // The existing record is sent again, because the other nodes may lack it or have dropped the index.
                 let is_equal = |record: &&MetadataRecord| {
@@ -558,6 +565,8 @@ fn later_backup(
 ///
 /// Whoever has stolen an admin's secret can rewrite that account continuously. A revocation by another admin must
 /// nevertheless win against all concurrent changes, and one by the operator against those of all admins.
+///
+/// A change of permissions copies the secrets, so it must lose against a concurrent revocation.
 pub(crate) fn version_step(scope: &Scope, change: &PropertiesChange) -> u64 {
     match change {
         PropertiesChange::User { author: None, .. } => 1 << 32,
@@ -566,7 +575,8 @@ pub(crate) fn version_step(scope: &Scope, change: &PropertiesChange) -> u64 {
         {
             1 << 16
         }
-        PropertiesChange::User { .. }
+        PropertiesChange::User { .. } => 4,
+        PropertiesChange::Permissions { .. }
         | PropertiesChange::CreateIndex(_)
         | PropertiesChange::DropIndex
         | PropertiesChange::BackgroundLimit(_)
@@ -679,6 +689,25 @@ mod tests {
         assert_eq!(bytes[0], next.0);
         assert_eq!(PROPERTIES.decode(bytes.clone()), Err(DecodeError::UnsupportedVersion(next.0)));
         assert_eq!(PROPERTIES.with_supported_version(next).decode(bytes), Ok(newer));
+    }
+
+    #[test]
+    fn change_of_permissions_does_not_undo_concurrent_rotation() {
+        let buckets = Buckets::initial();
+        let scope = Scope { bucket_type: USERS.to_owned(), bucket: Some("web".into()) };
+        let access = gramme_api::Access { role: Role::Read, buckets: Vec::new() };
+        let set_secret = |byte| {
+            let secret = gramme_api::Secret { hash: [byte; 32], expires_at: 0 };
+            let user = User { access: access.clone(), secret, old_secret: None };
+            PropertiesChange::User { user: Some(user), author: None, keep_old_until: 0 }
+        };
+        let permissions = PropertiesChange::Permissions { access: access.clone(), author: None };
+        assert!(buckets.next_record(&scope, None, &permissions, 0, 3).is_err());
+        let added = buckets.next_record(&scope, None, &set_secret(1), 0, 3).expect("a valid change");
+        let next = |change, tiebreaker| {
+            buckets.next_record(&scope, Some(&added), &change, tiebreaker, 3).expect("a valid change")
+        };
+        assert!(next(set_secret(2), 0).precedence() > next(permissions, 1).precedence());
     }
 
     /// User records are stored with the bucket properties and survive a restart.

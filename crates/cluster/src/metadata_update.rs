@@ -127,7 +127,9 @@ impl ClusterState {
         scope: &Scope,
         change: &PropertiesChange,
     ) -> Result<(), PropertiesError> {
-        if let PropertiesChange::User { author: Some(author), .. } = change {
+        if let PropertiesChange::User { author: Some(author), .. }
+        | PropertiesChange::Permissions { author: Some(author), .. } = change
+        {
             // The interface has authorized the request without the records that are not durable yet.
             let own = Scope { bucket_type: USERS.to_owned(), bucket: Some(author.name.to_string().into()) };
             let admin = self

@@ -224,7 +224,8 @@ async fn route_others(
         (Resource::Users, _) => Err(HttpError::method("GET, HEAD")),
         (Resource::User(name), Method::PUT) => users::put(context, handle, name, parts, body).await,
         (Resource::User(name), Method::DELETE) => users::delete(context, handle, name).await,
-        (Resource::User(_), _) => Err(HttpError::method("PUT, DELETE")),
+        (Resource::User(name), Method::PATCH) => users::patch(handle, name, parts, body).await,
+        (Resource::User(_), _) => Err(HttpError::method("PUT, PATCH, DELETE")),
         (Resource::AuthChallenge(number), Method::GET) => {
             Ok(admin::json_response(&context.local_admin.respond_to_challenge(&number)))
         }

@@ -469,6 +469,14 @@ paths:
         required: true
         content: { application/json: { schema: { $ref: "#/components/schemas/NewUser" } } }
       responses: *done
+    patch:
+      operationId: setPermissions
+      tags: [cluster]
+      summary: "Replace a user's permissions, and keep its secrets"
+      requestBody:
+        required: true
+        content: { application/json: { schema: { $ref: "#/components/schemas/Permissions" } } }
+      responses: *done
     delete: { operationId: removeUser, tags: [cluster], summary: Remove a user, responses: *done }
   /admin/accept-data-loss:
     get:
@@ -1046,6 +1054,12 @@ components:
         buckets: { type: array, items: { type: string } }
         expires_at: { type: integer, description: "Unix time in seconds, or 0 if the secret never expires" }
         keep_old_until: { type: integer, description: "Unix time in seconds until which the existing secret stays valid too" }
+    Permissions:
+      type: object
+      required: [role, buckets]
+      properties:
+        role: { enum: [monitor, read, write, backup, admin] }
+        buckets: { type: array, items: { type: string }, description: An empty list allows all buckets }
     RecoveryStatus:
       type: object
       required: [partitions, groups, users_lost]

@@ -3,7 +3,7 @@
 use axum_core::body::Body;
 use axum_core::response::Response;
 use gramme_admin::backup::SavedUsers;
-use gramme_admin::users::{PutUserRequest, UserInfo, UsersResponse};
+use gramme_admin::users::{PermissionsRequest, PutUserRequest, UserInfo, UsersResponse};
 use gramme_api::{
     Access, ClientRequest, PropertiesChange, Response as NodeResponse, Scope, Secret, USERS, User,
 };
@@ -81,7 +81,31 @@ pub(crate) async fn put(
     let user = User { access: Access { role, buckets }, secret, old_secret: None };
     let (by, role, buckets) = (&handle.client_id, role.name(), &user.access.buckets);
     tracing::info!(target: AUDIT_TARGET, user = %by, name, role, ?buckets, expires_at, keep_old_until, "audit: new account or secret requested");
-    change(handle, name, Some(user), keep_old_until).await
+    change(
+        handle,
+        name,
+        PropertiesChange::User { user: Some(user), author: admin::login(handle), keep_old_until },
+    )
+    .await
+}
+
+/// Replaces a user's permissions.
+pub(crate) async fn patch(
+    handle: &Handle,
+    name: String,
+    parts: &Parts,
+    body: &mut Body,
+) -> Result<Response, HttpError> {
+    let (body, _) = PendingBody::new(&parts.headers, body).read(handle, MAX_BODY_BYTES, Vec::new()).await?;
+    let PermissionsRequest { role, buckets } = serde_json::from_slice(&body)
+        .map_err(|error| HttpError::bad_request("bad-body", error.to_string()))?;
+    tracing::info!(target: AUDIT_TARGET, user = %handle.client_id, name, role = role.name(), ?buckets, "audit: new permissions requested");
+    change(
+        handle,
+        name,
+        PropertiesChange::Permissions { access: Access { role, buckets }, author: admin::login(handle) },
+    )
+    .await
 }
 
 pub(crate) async fn delete(
@@ -92,18 +116,18 @@ pub(crate) async fn delete(
     if !auth::users(context)?.all().contains_key(&name) {
         return Err(HttpError::not_found(&format!("there is no user {name}")));
     }
-    change(handle, name, None, 0).await
+    change(
+        handle,
+        name,
+        PropertiesChange::User { user: None, author: admin::login(handle), keep_old_until: 0 },
+    )
+    .await
 }
 
-async fn change(
-    handle: &Handle,
-    name: String,
-    user: Option<User>,
-    keep_old_until: u64,
-) -> Result<Response, HttpError> {
+async fn change(handle: &Handle, name: String, change: PropertiesChange) -> Result<Response, HttpError> {
     // Names must be distinguishable in lists and in the audit log, where `-` stands for an anonymous client.
     let is_visible = |character: char| character.is_alphanumeric() || character.is_ascii_graphic();
-    if user.is_some()
+    if matches!(change, PropertiesChange::User { user: Some(_), .. })
         && (name.is_empty()
             || name == "-"
             || name.len() > limits::MAX_NAME_BYTES
@@ -112,7 +136,6 @@ async fn change(
         return Err(HttpError::bad_path("expected a user name of letters, digits and punctuation"));
     }
     let scope = Scope { bucket_type: USERS.to_owned(), bucket: Some(name.into()) };
-    let change = PropertiesChange::User { user, author: admin::login(handle), keep_old_until };
     // An admin who revokes their own secret must still receive the response.
     let credential = handle.connection.as_ref().and_then(|connection| connection.replace_credential(None));
     let response =

@@ -11,7 +11,7 @@ use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use comfy_table::{Table, presets};
 use gramme_admin::sanitize::encode_segment;
-use gramme_admin::users::{PutUserRequest, UserInfo, UsersResponse};
+use gramme_admin::users::{PermissionsRequest, PutUserRequest, UserInfo, UsersResponse};
 use gramme_api::{Role, hash_secret};
 use gramme_config::exit::{NOT_FOUND, REJECTED, USAGE, exit_error};
 use gramme_config::time::{ceil_secs, unix_time};
@@ -68,6 +68,10 @@ pub(crate) fn run(args: &UserArgs) -> anyhow::Result<()> {
             }
             Ok(())
         }
+        UserCommand::SetPermissions { name, role, buckets, all_buckets } => {
+            let buckets = (*all_buckets || !buckets.is_empty()).then(|| buckets.clone());
+            set_permissions(&client, name, role.as_deref(), buckets)
+        }
         UserCommand::Remove { name } => {
             let list = list(&client)?;
             check_success(send(&client, "DELETE", name, Vec::new())?)?;
@@ -75,6 +79,26 @@ pub(crate) fn run(args: &UserArgs) -> anyhow::Result<()> {
             write_stdout(format!("removed {name}\n").as_bytes())
         }
     }
+}
+
+/// Changes the permissions that are not `None`.
+fn set_permissions(
+    client: &HttpClient,
+    name: &str,
+    role: Option<&str>,
+    buckets: Option<Vec<String>>,
+) -> anyhow::Result<()> {
+    let list = list(client)?;
+    let before = find(&list, name, true)?.context("the user does not exist")?;
+    let role = role.map_or(Ok(before.role), str::parse).map_err(anyhow::Error::msg)?;
+    let buckets = buckets.unwrap_or_else(|| before.buckets.clone());
+    let request = PermissionsRequest { role, buckets: buckets.clone() };
+    check_success(send(client, "PATCH", name, serde_json::to_vec(&request)?)?)?;
+    if before.role == Role::Admin && role != Role::Admin {
+        warn_without_admin(list.users.iter().filter(|user| user.name != name));
+    }
+    let after = UserInfo { role, buckets, ..before.clone() };
+    write_stdout(render(&UsersResponse { users: vec![after], ..list }).as_bytes())
 }
 
 /// Returns the user `name`, which must exist if and only if `must_exist` is set.
@@ -123,7 +147,7 @@ pub(crate) fn list(client: &HttpClient) -> anyhow::Result<UsersResponse> {
     client.get_json("/admin/users")
 }
 
-/// Sends a request that adds, replaces or removes the user `name`.
+/// Sends a request that adds, changes or removes the user `name`.
 pub(super) fn send(
     client: &HttpClient,
     method: &str,

@@ -272,3 +272,29 @@ fn secret_is_sent_to_plaintext_redis_port_only_if_named_explicitly() -> anyhow::
     ensure!(import(&["--via", url.split([' ', '\n']).next().unwrap_or_default()])?.contains("127.0.0.1:1"));
     Ok(())
 }
+
+#[test]
+fn permissions_change_without_new_secret() -> anyhow::Result<()> {
+    supervise!();
+    let mut cluster = TestCluster::start(1)?;
+    cluster.set_secret(&add_user(&cluster, "web --role write --bucket a")?);
+    ensure!(cluster.run(&["user", "set-permissions", "web", "--all-buckets"]).is_err());
+    // The old secret must stay valid too.
+    cluster.admin(0, &["user", "rotate-secret", "web", "--keep-old", "1h"])?;
+    for (option, expected) in [
+        ("--bucket=b", [403, 204]),
+        ("--role=read", [403, 403]),
+        ("--role=write", [403, 204]),
+        ("--all-buckets", [204, 204]),
+    ] {
+        cluster.admin(0, &["user", "set-permissions", "web", option])?;
+        for (bucket, status) in ["a", "b"].into_iter().zip(expected) {
+            cluster
+                .http(0)
+                .put(&format!("/buckets/{bucket}/keys/k"), &[], b"v")?
+                .assert_status(status)
+                .context(option)?;
+        }
+    }
+    Ok(())
+}

@@ -21,7 +21,8 @@ use tokio::sync::mpsc;
 const STOLEN: &str = "a-secret-that-an-attacker-has-stolen";
 
 /// The ways to revoke the secret of the user `eve`, and whether they take effect before the command returns.
-const SECRET_REVOCATIONS: [(&str, bool); 6] = [
+const SECRET_REVOCATIONS: [(&str, bool); 7] = [
+    ("set-permissions eve --role read", true),
     ("rotate-secret eve", true),
     ("rotate-secret eve --keep-old 1h --role read", true),
     ("rotate-secret eve --keep-old 1h --bucket 0", true),
