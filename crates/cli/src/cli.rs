@@ -178,7 +178,10 @@ pub(crate) enum Command {
     ///
     /// Needs the role admin. With --from, write is enough.
     Import(ImportArgs),
-    /// Measure the throughput, latency and CPU time of a cluster started by `gramme dev`
+    /// Measure the throughput, latency and CPU time of a cluster
+    ///
+    /// Uses only the bucket `gramme-bench-DURABILITY`, but its load slows down other clients. With --endpoint, the keys
+    /// expire after one day, and the CPU time is that of the listed nodes.
     ///
     /// Needs the role admin.
     Bench(BenchArgs),

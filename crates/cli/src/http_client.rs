@@ -281,6 +281,15 @@ impl HttpClient {
         self.addresses.len() == 1
     }
 
+    /// Returns the `HOST:PORT` of each node.
+    pub(crate) fn addresses(&self) -> &[String] {
+        &self.addresses
+    }
+
+    pub(crate) fn uses_tls(&self) -> bool {
+        self.scheme == "https"
+    }
+
     /// Returns the `HOST:PORT` of the node that responded last.
     pub(crate) fn last_address(&self) -> Option<&str> {
         self.addresses.get(self.preferred.load(Ordering::Relaxed)).map(String::as_str)

@@ -268,15 +268,19 @@ pub(crate) struct MigrationArgs {
 
 #[derive(Clone, Debug, Args)]
 pub(crate) struct BenchArgs {
-    /// The `cluster.json` file written by `gramme dev` (default: the cluster that was started last)
+    /// Comma-separated HTTP addresses of all nodes (default: the cluster that `gramme dev` started last). Set GRAMME_SECRET
+    /// to authenticate
+    #[arg(long, value_name = "HOST:PORT", env = "GRAMME_ENDPOINT", value_delimiter = ',')]
+    pub(crate) endpoint: Vec<String>,
+    /// The `cluster.json` file written by `gramme dev`. Overrides --endpoint
     #[arg(long)]
     pub(crate) cluster: Option<PathBuf>,
     /// The CA certificate of the nodes' HTTP ports. Enables TLS
     #[arg(long, value_name = "FILE", env = "GRAMME_CACERT")]
     pub(crate) cacert: Option<PathBuf>,
-    /// The protocol to use
-    #[arg(long, value_enum, default_value_t = Interface::Native)]
-    pub(crate) interface: Interface,
+    /// The protocol to use (default: native, or http with --endpoint)
+    #[arg(long, value_enum)]
+    pub(crate) interface: Option<Interface>,
     /// The kind of requests to send
     #[arg(long, value_enum, default_value_t = Workload::Put)]
     pub(crate) workload: Workload,

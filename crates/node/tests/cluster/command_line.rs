@@ -353,3 +353,16 @@ fn exit_codes_report_unreachable_nodes() -> anyhow::Result<()> {
     shell.run(3, &["put", "late/k", "z", "--blind"])?;
     Ok(())
 }
+
+#[test]
+fn bench_measures_any_cluster_in_its_own_bucket() -> anyhow::Result<()> {
+    supervise!();
+    let cluster = TestCluster::start(1)?;
+    let printed =
+        cluster.run(&["bench", "--once", "--keys=8", "--concurrency=2", "--endpoint", cluster.address(0)])?;
+    ensure!(printed.contains(" 8 operations"), "{printed}");
+    let exported = cluster.run(&["export"])?;
+    let is_temporary = |line: &str| line.contains("gramme-bench-fsync") && line.contains("expires");
+    ensure!(exported.lines().count() == 8 && exported.lines().all(is_temporary), "{exported}");
+    Ok(())
+}

@@ -10,7 +10,7 @@ mod keys;
 mod worker;
 
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -39,6 +39,44 @@ const MAX_LATENCY_US: u64 = 60_000_000;
 const WARM_UP: Duration = Duration::from_secs(1);
 /// How late a scheduled benchmark request may be before it is skipped.
 const MAX_SEND_DELAY: Duration = Duration::from_secs(1);
+/// The TTL of the keys in a cluster that `gramme dev` has not started, in seconds.
+const KEY_TTL_SECS: u32 = 86_400;
+
+/// The cluster to measure.
+struct Target {
+    /// The HTTP address of each node, as `--endpoint` accepts it.
+    nodes: Vec<String>,
+    /// The `cluster.json` of a development cluster, which has the credentials for the native protocol.
+    cluster_file: Option<PathBuf>,
+}
+
+impl Target {
+    fn new(args: &BenchArgs) -> anyhow::Result<Self> {
+        if args.cluster.is_some() || args.endpoint.is_empty() {
+            let path = args.cluster.clone().map_or_else(ClusterFile::last_path, Ok)?;
+            let nodes = ClusterFile::read(&path)?.nodes.into_iter().map(|node| node.http).collect();
+            return Ok(Self { nodes, cluster_file: Some(path) });
+        }
+        if args.interface == Some(Interface::Native) {
+            return Err(exit_error(USAGE, "--interface native needs --cluster instead of --endpoint"));
+        }
+        let client = http_client(args.endpoint.clone(), args.cacert.clone())?;
+        // Without a CA, the workers would send the secret in plaintext.
+        if client.uses_tls() && args.cacert.is_none() {
+            return Err(exit_error(
+                USAGE,
+                "these nodes need TLS; pass the certificate of their CA with --cacert",
+            ));
+        }
+        let members = client.status()?.nodes.len();
+        if client.node_count() < members {
+            eprintln!(
+                "warning: the CPU time is incomplete, because --endpoint does not list all {members} nodes"
+            );
+        }
+        Ok(Self { nodes: args.endpoint.clone(), cluster_file: None })
+    }
+}
 
 fn check_args(args: &BenchArgs) -> anyhow::Result<()> {
     ensure!(
@@ -58,16 +96,15 @@ fn check_args(args: &BenchArgs) -> anyhow::Result<()> {
 }
 
 pub(crate) fn run(args: &BenchArgs) -> anyhow::Result<()> {
-    let path = args.cluster.clone().map_or_else(ClusterFile::last_path, Ok)?;
-    let cluster = ClusterFile::read(&path)?;
+    let cluster = Target::new(args)?;
     check_args(args).map_err(|error| exit_error(USAGE, error.to_string()))?;
     if cfg!(debug_assertions) {
         eprintln!("warning: this is a debug build, which is several times slower than a `--release` build");
     }
-    let bucket = format!("bench-{}", args.durability);
-    set_durability(args, &cluster, &bucket)?;
+    let bucket = format!("gramme-bench-{}", args.durability);
+    set_properties(args, &cluster, &bucket)?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let measure = |args: &BenchArgs| runtime.block_on(measure(args, &path, &cluster, bucket.clone()));
+    let measure = |args: &BenchArgs| runtime.block_on(measure(args, &cluster, bucket.clone()));
     let Some(slo) = &args.find_rate else { return report(args, &measure(args)?) };
     let peak = measure(args)?;
     eprintln!("{}", format_summary(&peak)?);
@@ -133,30 +170,28 @@ fn http_client(nodes: Vec<String>, cacert: Option<PathBuf>) -> anyhow::Result<Ht
     HttpClient::new(&Endpoint { nodes, cacert, ..Endpoint::default() }, Duration::from_secs(5))
 }
 
-fn set_durability(args: &BenchArgs, cluster: &ClusterFile, bucket: &str) -> anyhow::Result<()> {
-    let nodes = cluster.nodes.iter().map(|node| node.http.clone()).collect();
-    let client = http_client(nodes, args.cacert.clone())?;
-    let body = json!({ "props": { "durability": args.durability } }).to_string().into_bytes();
+fn set_properties(args: &BenchArgs, cluster: &Target, bucket: &str) -> anyhow::Result<()> {
+    let client = http_client(cluster.nodes.clone(), args.cacert.clone())?;
+    let ttl = if cluster.cluster_file.is_some() { 0 } else { KEY_TTL_SECS };
+    let body = json!({ "props": { "durability": args.durability, "ttl": ttl } }).to_string().into_bytes();
     let path = format!("/buckets/{bucket}/props");
     let response = client.send(&HttpRequest { method: "PUT", path, headers: Vec::new(), body })?;
     if response.status == 204 { Ok(()) } else { Err(response.error()) }
 }
 
-async fn measure(
-    args: &BenchArgs,
-    path: &Path,
-    cluster: &ClusterFile,
-    bucket: String,
-) -> anyhow::Result<Measurement> {
+async fn measure(args: &BenchArgs, cluster: &Target, bucket: String) -> anyhow::Result<Measurement> {
     let mut clients = Vec::new();
-    while args.interface == Interface::Native && clients.len() < args.clients.into() {
+    while let Some(path) = &cluster.cluster_file
+        && args.interface != Some(Interface::Http)
+        && clients.len() < args.clients.into()
+    {
         let connected = Client::connect(Config::from_cluster_json(path)?).await;
         clients.push(connected.map_err(|error| exit_error(UNREACHABLE, error.to_string()))?);
     }
     // A random prefix avoids collisions with the keys of earlier runs.
     let prefix = args.prefix.clone().unwrap_or_else(|| format!("{:016x}", rand::random::<u64>()));
     let prefix = Arc::from(prefix);
-    let http_addresses = cluster.nodes.iter().map(|node| node.http.clone()).collect();
+    let http_addresses = http_client(cluster.nodes.clone(), args.cacert.clone())?.addresses().to_vec();
     let tls = args.cacert.as_ref().map(std::fs::read).transpose()?;
     let tls = tls.as_deref().map(gramme_transport::raw::TlsClient::from_pem).transpose()?;
     let common = SharedConfig { http_addresses, tls, clients, bucket, prefix, value_size: args.value_size };
@@ -192,7 +227,7 @@ async fn prepare(args: &BenchArgs, workers: Vec<LoadWorker>) -> anyhow::Result<V
 
 async fn run_workers(
     args: &BenchArgs,
-    cluster: &ClusterFile,
+    cluster: &Target,
     workers: Vec<LoadWorker>,
 ) -> anyhow::Result<Measurement> {
     let idle = cluster_cpu_time(args, cluster).await?;
@@ -284,8 +319,8 @@ async fn drive(
 }
 
 /// Returns the total CPU time that all nodes have used so far.
-async fn cluster_cpu_time(args: &BenchArgs, cluster: &ClusterFile) -> anyhow::Result<Duration> {
-    let addresses: Vec<String> = cluster.nodes.iter().map(|node| node.http.clone()).collect();
+async fn cluster_cpu_time(args: &BenchArgs, cluster: &Target) -> anyhow::Result<Duration> {
+    let addresses = cluster.nodes.clone();
     // These are blocking requests, which must not delay the workers.
     let cacert = args.cacert.clone();
     let query =
