@@ -184,7 +184,7 @@ fn required_permission<'a>(resource: &'a Resource, method: &Method) -> Permissio
         }
         Resource::Console(tab) => Permission::Cluster(tab.role()),
         Resource::Buckets(_) => Permission::Bucket(Role::Read, None),
-        Resource::Admin(Page::Metrics | Page::Stats | Page::Status) if is_read => {
+        Resource::Admin(Page::Index | Page::Metrics | Page::Stats | Page::Status) if is_read => {
             Permission::Cluster(Role::Monitor)
         }
         Resource::BackupStart

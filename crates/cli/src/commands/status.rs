@@ -8,6 +8,7 @@ use console::style;
 use gramme_admin::health::{NOT_READY_PREFIX, WAIT_HINT};
 use gramme_admin::health_check::{CheckCode, Severity};
 use gramme_admin::plan::format_size;
+use gramme_admin::sanitize::printable_name;
 use gramme_admin::status::StatusResponse;
 use gramme_config::exit::{UNHEALTHY, exit_error, is_unavailable};
 use gramme_config::time::format_duration;
@@ -101,6 +102,7 @@ fn member_table(status: &StatusResponse) -> Table {
         "http",
         "id",
         "version",
+        "zone",
     ];
     table.load_preset(presets::NOTHING).set_header(header);
     for node in &status.nodes {
@@ -132,6 +134,7 @@ fn member_table(status: &StatusResponse) -> Table {
             node.http.clone(),
             node.id.clone(),
             status.describe_version(node),
+            printable_name(&node.zone),
         ]);
     }
     table

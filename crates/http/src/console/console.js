@@ -106,7 +106,7 @@ document.addEventListener("submit", async (event) => {
     await send(form.getAttribute("action"), { method: "POST", headers: { "content-type": "application/json" }, body });
     const result = document.createElement("section");
     result.role = "status";
-    result.textContent = isDiscard ? "The plan was discarded." : "The plan was committed.";
+    result.textContent = isDiscard ? "The plan was aborted." : "The plan was committed.";
     form.closest("section").replaceWith(result);
   } catch (error) {
     form.querySelector("output").textContent = `Error: ${error.message}.`;

@@ -2,8 +2,11 @@
 //!
 //! Its first view reads no data, so that only a deliberate click starts a listing.
 
+use std::time::Duration;
+
 use gramme_admin::status::StatusResponse;
-use gramme_api::{ClusterStatus, Cursor, REDIS_DATABASES, StrictKeys};
+use gramme_api::{ClientRequest, ClusterStatus, Cursor, REDIS_DATABASES, Response, Scope, StrictKeys};
+use gramme_config::time::format_duration;
 use gramme_object::{Key, REDIS_TYPE, STRICT_TYPE};
 use gramme_ring::KeyHash;
 use gramme_runtime::driver::Handle;
@@ -38,6 +41,7 @@ pub(super) async fn render(
         Location::Keys { bucket_type, bucket, prefix, start } => {
             let listing = scan::keys(handle, bucket_type, bucket, prefix, start).await?;
             html! {
+                (properties(handle, bucket_type, bucket, reports.replicas).await)
                 (index::list(reports, bucket_type, bucket))
                 (keys(handle, bucket_type, bucket, prefix, start, listing))
             }
@@ -69,6 +73,25 @@ pub(super) fn breadcrumbs(bucket_type: &str, bucket: Option<&[u8]>) -> Markup {
             @if let Some(bucket) = bucket {
                 " › " a href=(Location::keys(bucket_type, bucket, &[]).href()) { (text::name(bucket)) }
             }
+        }
+    }
+}
+
+/// Renders the quorums and the default TTL of a bucket.
+async fn properties(handle: &Handle, bucket_type: &str, bucket: &[u8], replicas: u8) -> Markup {
+    let scope = Scope { bucket_type: bucket_type.to_owned(), bucket: Some(bucket.to_vec().into()) };
+    let Some(Response::Properties(Ok(properties))) = handle.request(ClientRequest::Properties(scope)).await
+    else {
+        return Markup::default();
+    };
+    html! {
+        p.hint {
+            "Properties: N=" (replicas) ", r=" (properties.r) ", w=" (properties.w) ", ttl="
+            @match properties.ttl {
+                0 => "never",
+                seconds => (format_duration(Duration::from_secs(seconds.into()))),
+            }
+            @if properties.read_only { ", read-only" }
         }
     }
 }

@@ -71,7 +71,8 @@ impl Tab {
     /// Returns the role that is needed to open the page.
     pub(crate) const fn role(self) -> Role {
         match self {
-            Self::Overview | Self::Data | Self::Nodes | Self::SlowRequests => Role::Read,
+            Self::Overview => Role::Monitor,
+            Self::Data | Self::Nodes | Self::SlowRequests => Role::Read,
             Self::Users => Role::Admin,
         }
     }

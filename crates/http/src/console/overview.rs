@@ -16,7 +16,7 @@ use super::chart::{chart, format_compact};
 use super::page::Column::{Number, Text};
 use super::page::{self, group_digits, with_commands};
 use super::strip::{self, PartitionHealth, RingHealth};
-use super::{Tab, plan};
+use super::{Tab, has_role, plan};
 use crate::error::HttpError;
 
 /// A rate or latency that the page shows for the cluster, for each node, and as a chart.
@@ -49,14 +49,14 @@ pub(super) async fn render(
         Some(NodeResponse::Ring { layout, .. }) => strip::ring_health(&layout, status),
         _ => return Err(HttpError::shutting_down(false)),
     };
-    let has_plan = plan::staged(handle).await.is_some();
+    let has_plan = has_role(handle, Tab::Nodes.role()) && plan::staged(handle).await.is_some();
     Ok(html! {
         div #health data-refresh="always" { (health_checks(status)) }
         div #staged data-refresh { @if has_plan {
             section { p { "A plan is staged on this node. " a href=(Tab::Nodes.path()) { "Review the plan" } } }
         } }
         div #requests data-refresh { (requests(reports, status)) }
-        div #partitions data-refresh { (partitions(&ring, reports)) }
+        div #partitions data-refresh { (partitions(&ring, reports, status)) }
         div #charts data-refresh { (charts(&handle.shared.history.samples(), status)) }
     })
 }
@@ -72,6 +72,9 @@ fn health_checks(status: &StatusResponse) -> Markup {
     html! {
         section.health.problem[!status.healthy] {
             div role="status" { h2 { (if status.healthy { "✓ " } else { "! " }) (page::headline(status)) } }
+            @if !status.healthy && status.quorum_available {
+                p { "Every key still has a quorum of reachable replicas." }
+            }
             @for check in problems { p { (health_check(check)) } }
         }
         @if !notes.is_empty() {
@@ -126,7 +129,7 @@ fn requests(reports: &ClusterStatus, status: &StatusResponse) -> Markup {
     }
 }
 
-fn partitions(ring: &RingHealth, reports: &ClusterStatus) -> Markup {
+fn partitions(ring: &RingHealth, reports: &ClusterStatus, status: &StatusResponse) -> Markup {
     let (width, replicas) = (ring.cells.len(), reports.replicas);
     let [r, w] =
         [reports.r, reports.w].map(|quorum| quorum.resolve(replicas, Quorum::Majority).unwrap_or(replicas));
@@ -145,6 +148,7 @@ fn partitions(ring: &RingHealth, reports: &ClusterStatus) -> Markup {
                 "Each key belongs to one partition, which is stored on " (replicas) " of the nodes. In the bucket type "
                 code { "default" } ", a read waits for " (r) " of them and a write for " (w) "."
             }
+            p { "The " (status.describe_last_backup()) "." }
         }
     }
 }

@@ -81,7 +81,7 @@ pub(super) fn render(handle: &Handle, view: &PlanView, status: &StatusResponse) 
                         input #confirmation name="confirmation" autocomplete="off" spellcheck="false" required;
                     }
                     button.primary name="decision" value="commit" { "Commit" }
-                    button name="decision" value="discard" formnovalidate { "Discard" }
+                    button name="decision" value="discard" formnovalidate { "Abort" }
                     output {}
                 }
                 noscript {

@@ -142,7 +142,7 @@ fn monitor_and_backup_roles_are_denied_other_operations() -> anyhow::Result<()> 
     let (admin, saved) = (cluster.http(0), text(&cluster.state.path().join("saved")));
     admin.put("/buckets/fruit/keys/apple", &[], b"red")?.assert_status(204)?;
     for (role, allowed) in [
-        ("monitor", &["/metrics", "/admin/status"][..]),
+        ("monitor", &["/", "/metrics", "/admin/status"][..]),
         ("backup", &["/", "fruit", "/metrics", "status", "back", "/buckets?"]),
     ] {
         let secret = add_user(&cluster, &format!("{role} --role {role}"))?;

@@ -177,6 +177,24 @@ fn console_shows_data_and_cluster_safely() -> anyhow::Result<()> {
     })
 }
 
+#[test]
+fn console_shows_availability_backups_and_properties() -> anyhow::Result<()> {
+    supervise!();
+    let mut cluster = TestCluster::start(3)?;
+    cluster.run(&["props", "0", "w=1", "ttl=1h"])?;
+    Visitor::add(&cluster, &["web", "--role", "read"])?
+        .expect("/console/data?type=redis&bucket=0", "w=1, ttl=1h")?;
+    let monitor = Visitor::add(&cluster, &["watcher", "--role", "monitor"])?;
+    ensure!(!monitor.expect("/", "last complete backup: none")?.contains("/console/"));
+    cluster.kill(2)?;
+    monitor.wait_for_text("/", "node-down")?;
+    monitor.wait_for_text("/", "Every key still has a quorum")?;
+    cluster.kill(1)?;
+    wait_for("the overview promises no quorum", || {
+        monitor.open("/").is_ok_and(|page| !page.contains("still has a quorum"))
+    })
+}
+
 fn values_are_shown_by_type(admin: &Visitor) -> anyhow::Result<()> {
     for (key, text) in EXAMPLES {
         admin.expect(&format!("/console/data?find={key}"), text)?;

@@ -99,7 +99,7 @@ fn check_healthy_cluster(browser: &Browser) -> anyhow::Result<()> {
     browser.check("users", &url("/console/users"), &[], "<img src=x>*")?;
     browser.check("offline", &url("/"), &["offline"], "this node is not responding")?;
     cluster.http(0).stage(&[Change::SetReplicas { n: 2 }])?.assert_status(200)?;
-    browser.check("discarded", &url("/console/nodes"), &["Discard"], "The plan was discarded")
+    browser.check("discarded", &url("/console/nodes"), &["Abort"], "The plan was aborted")
 }
 
 /// Reads and writes keys with hostile names, which therefore appear in the slow log.
