@@ -633,7 +633,7 @@ fn running_index_build(node: &MemberStatus) -> Option<HealthCheck> {
 fn blocked_index_build(node: &MemberStatus) -> Option<HealthCheck> {
     let builds = node.index_builds.as_ref()?;
     let reason = match builds.state {
-        BuildState::Paused => "is low on disk space. Free space, or run `gramme index drop`",
+        BuildState::Paused => "is low on disk space. Free space, or run `gramme index drop BUCKET NAME`",
         BuildState::Stalled => "cannot read some of its data. Check its log and its disk",
         BuildState::Ready | BuildState::Building | BuildState::Unknown => return None,
     };

@@ -26,10 +26,10 @@ pub const fn reason(is_force_removed: bool) -> &'static str {
          can have writes that the cluster is missing. To save them, start it with `gramme node \
          --rescue`, run `gramme backup saved --create --partial` against it, and run `gramme restore saved \
          --all --allow-incomplete --existing keep-both` against the cluster; this also restores values that were deleted or overwritten since. To \
-         rejoin as a new node, run `gramme join`, which archives the old files"
+         rejoin as a new node, run `gramme join TOKEN`, which archives the old files"
     } else {
         "this node was removed from the cluster, and its data directory can be deleted. To rejoin as a \
-         new node, run `gramme join`, which archives the old files"
+         new node, run `gramme join TOKEN`, which archives the old files"
     }
 }
 

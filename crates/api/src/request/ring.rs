@@ -212,13 +212,13 @@ pub enum PlanError {
     /// A partition split is staged together with other layout changes. Nothing was changed.
     #[error(
         "a split must be the only change in its plan; first commit the staged changes (`gramme plan \
-         commit`) or discard them (`gramme plan abort`)"
+         commit --id ID`) or discard them (`gramme plan abort`)"
     )]
     SplitNotExclusive,
     /// An upgrade of the cluster version is staged together with other layout changes. Nothing was changed.
     #[error(
         "an upgrade must be the only change in its plan; first commit the staged changes (`gramme plan \
-         commit`) or discard them (`gramme plan abort`)"
+         commit --id ID`) or discard them (`gramme plan abort`)"
     )]
     UpgradeNotExclusive,
     /// No member supports a higher version than the current cluster version. Nothing was changed.

@@ -341,9 +341,9 @@ fn render_transfers(view: &TransfersResponse, names: &NodeNames) -> String {
 /// Returns the text that describes a node's remaining work in the `gramme transfers` table.
 fn transfer_note(node: &NodeTransfers) -> String {
     let note = if node.state == NodeState::Down {
-        "unreachable; start it, or continue without it (`gramme plan force-remove`)"
+        "unreachable; start it, or continue without it (`gramme plan force-remove NODE`)"
     } else if node.degraded {
-        "degraded; see `gramme status`, or continue without it (`gramme plan force-remove`)"
+        "degraded; see `gramme status`, or continue without it (`gramme plan force-remove NODE`)"
     } else if !node.responded {
         "has not reported yet"
     } else if !node.has_layout {

@@ -1,7 +1,7 @@
 //! Parses the `gramme` commands in messages, help texts, alerts and the documentation.
 //!
-//! A command must be complete if it is in a code block, or follows "run" in its sentence. Elsewhere, it may be only the name
-//! of a command or option, and can lack arguments.
+//! A command must be complete if it is in a code block or parentheses, or follows "run" in its sentence. Elsewhere, it may be
+//! only the name of a command or option, and can lack arguments.
 
 use std::path::{Path, PathBuf};
 
@@ -68,8 +68,9 @@ fn find_advice(text: &str) -> Vec<Advice> {
     }
     for (at, _) in prose.match_indices("`gramme ") {
         let command = prose[at + 1..].split('`').next().unwrap_or_default();
-        let sentence = prose[..at].rsplit(". ").next().and_then(|text| text.rsplit(['|', ';', '"']).next());
-        let must_be_complete = sentence.unwrap_or_default().to_lowercase().contains("run `");
+        let sentence = prose[..=at].rsplit(". ").next().and_then(|text| text.rsplit(['|', ';', '"']).next());
+        let must_be_complete =
+            sentence.unwrap_or_default().to_lowercase().contains("run `") || prose[..at].ends_with('(');
         found.push(Advice { command: command.to_owned(), must_be_complete });
     }
     found

@@ -55,7 +55,7 @@ pub fn wait_for_cluster(config: &Config, token: &Path) -> anyhow::Result<()> {
         };
         match joined {
             Some(Ok(node)) => {
-                tracing::info!(%node, "joined the cluster; run `gramme plan add` to assign partitions to this node");
+                tracing::info!(%node, "joined the cluster; run `gramme plan add NODE` to assign partitions to this node");
                 return Ok(());
             }
             Some(Err(error)) if error.is::<NodeTooOld>() || error.is::<NewerFormatError>() => {
