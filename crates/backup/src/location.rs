@@ -91,7 +91,10 @@ impl Location {
                 (Storage::S3(runtime.block_on(s3::connect(bucket, &prefix))?), prefix)
             }
             _ if is_url(text) => {
-                return Err(exit_error(USAGE, format!("{text} is neither a directory nor s3://BUCKET/PATH")));
+                return Err(exit_error(
+                    USAGE,
+                    format!("{text} does not have the form s3://BUCKET/PATH; for a directory, start with ./"),
+                ));
             }
             _ if !Path::new(text).is_dir() => {
                 return Err(exit_error(NOT_FOUND, format!("the location '{text}' is not a directory")));
@@ -219,7 +222,9 @@ impl fmt::Display for Location {
 
 /// Returns `true` if `text` starts like a URL, even a mistyped one such as `s3:backups`.
 fn is_url(text: &str) -> bool {
-    text.contains("://") || ["s3:", "s3//"].iter().any(|start| text.to_lowercase().starts_with(start))
+    text.contains("://")
+        || text.starts_with("s3//")
+        || text.split('/').next().is_some_and(|first| first.contains(':'))
 }
 
 /// Reports a problem that the operation can work around, on standard error.

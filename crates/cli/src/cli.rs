@@ -9,6 +9,7 @@ mod time;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, Parser, Subcommand};
 use gramme_admin::ring_change::{Change, DEFAULT_WEIGHT};
 use gramme_api::MAX_BACKGROUND_MIB_PER_SEC;
@@ -50,7 +51,7 @@ pub(crate) enum Command {
     /// Bootstrap a new cluster with one node
     ///
     /// Creates the certificate authority (CA), the node's certificate and the ring file. Start the node with
-    /// `gramme node`. Each key has one replica until you add nodes and run `gramme plan set-replicas`.
+    /// `gramme node`. Each key has one replica until you add nodes and run `gramme plan set-replicas N`.
     Init(InitArgs),
     /// Create join tokens for new nodes
     Token(TokenArgs),
@@ -76,7 +77,7 @@ pub(crate) enum Command {
     /// Write a value to a key
     ///
     /// Reads the key first and replaces the version that was read. If the key has siblings (concurrent
-    /// versions), lists them, writes nothing and exits with 4. Use --context or --blind to skip the read.
+    /// versions), lists them, writes nothing and exits with 4. Use --context or --blind to write anyway.
     ///
     /// Needs the role write.
     Put(PutArgs),
@@ -89,7 +90,7 @@ pub(crate) enum Command {
     /// Delete a key
     ///
     /// Reads the key first and deletes the version that was read. If the key has siblings (concurrent
-    /// versions), lists them, deletes nothing and exits with 4. Use --context or --blind to skip the read.
+    /// versions), lists them, deletes nothing and exits with 4. Use --context or --blind to write anyway.
     ///
     /// Needs the role write.
     Delete(DeleteArgs),
@@ -302,7 +303,7 @@ pub(crate) enum UserCommand {
         role: Option<String>,
         /// A bucket, or a prefix such as 'session*', to restrict the user to. Can be repeated (default: all
         /// buckets)
-        #[arg(long = "bucket", value_name = "NAME")]
+        #[arg(long = "bucket", value_name = "NAME", value_parser = NonEmptyStringValueParser::new())]
         buckets: Vec<String>,
         /// The lifetime of the secret, such as 90d (default: never expires)
         #[arg(long, value_parser = parse_duration)]
@@ -322,7 +323,7 @@ pub(crate) enum UserCommand {
         role: Option<String>,
         /// A bucket, or a prefix such as 'session*', to restrict the user to. Can be repeated (default:
         /// unchanged)
-        #[arg(long = "bucket", value_name = "NAME")]
+        #[arg(long = "bucket", value_name = "NAME", value_parser = NonEmptyStringValueParser::new())]
         buckets: Vec<String>,
         /// The lifetime of the new secret, such as 90d (default: it expires when the old secret would have)
         #[arg(long, value_parser = parse_duration)]
@@ -345,7 +346,7 @@ pub(crate) enum UserCommand {
         role: Option<String>,
         /// A bucket, or a prefix such as 'session*', to restrict the user to. Repeat it for each bucket, including those
         /// that the user is to keep (default: unchanged)
-        #[arg(long = "bucket", value_name = "NAME", group = "permissions")]
+        #[arg(long = "bucket", value_name = "NAME", value_parser = NonEmptyStringValueParser::new(), group = "permissions")]
         buckets: Vec<String>,
         /// Remove the restriction to buckets
         #[arg(long, group = "permissions", conflicts_with = "buckets")]
@@ -604,7 +605,7 @@ pub(crate) enum CertificateCommand {
         role: String,
         /// A bucket, or a prefix such as 'session*', to restrict the client to. Can be repeated (default: all
         /// buckets)
-        #[arg(long = "bucket", value_name = "NAME")]
+        #[arg(long = "bucket", value_name = "NAME", value_parser = NonEmptyStringValueParser::new())]
         buckets: Vec<String>,
         /// The lifetime of the certificate, such as 30d
         #[arg(long, default_value = "365d", value_parser = parse_duration)]

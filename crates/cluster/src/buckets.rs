@@ -19,9 +19,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use gramme_api::{
-    BACKGROUND, BACKUP_MAX_AGE, BucketProperties, CoordinatorScope, DEFAULT_BACKUP_MAX_AGE_SECS,
+    Access, BACKGROUND, BACKUP_MAX_AGE, BucketProperties, CoordinatorScope, DEFAULT_BACKUP_MAX_AGE_SECS,
     DEFAULT_TYPE, INDEXES, INTERNAL_BUCKET_PREFIX, LAST_BACKUP, LWW_TYPE, MAX_BACKGROUND_MIB_PER_SEC,
-    PropertiesChange, PropertiesError, PropertiesPatch, Scope, StrictKeys, USERS, User, Users,
+    PropertiesChange, PropertiesError, PropertiesPatch, Role, Scope, StrictKeys, USERS, User, Users,
     backup_age_secs,
 };
 use gramme_base::{ClusterVersion, Codec, DecodeError};
@@ -425,11 +425,8 @@ impl Buckets {
             }
             PropertiesChange::User { user: None, .. } if is_user => Content::User(None),
             PropertiesChange::Permissions { access, .. } if is_user => {
-                access.validate().map_err(PropertiesError::Invalid)?;
-                let missing =
-                    || PropertiesError::Invalid("the user does not exist; nothing was changed".to_owned());
-                let before = newest.and_then(MetadataRecord::user).ok_or_else(missing)?;
-                Content::User(Some(User { access: access.clone(), ..before.clone() }))
+                let user = with_access(newest.and_then(MetadataRecord::user), access);
+                Content::User(Some(user.map_err(PropertiesError::Invalid)?))
             }
             PropertiesChange::CreateIndex(definition) => {
                 // The existing record is sent again, because the other nodes may lack it or have dropped the index.
@@ -545,6 +542,18 @@ fn validate_patch(scope: &Scope, patch: &PropertiesPatch, replicas: u8) -> Resul
     Ok(())
 }
 
+/// Returns an existing user with other permissions, or the reason that they cannot be changed.
+fn with_access(user: Option<&User>, access: &Access) -> Result<User, String> {
+    access.validate()?;
+    let user = user.ok_or("the user does not exist; nothing was changed")?;
+    // This change has the lowest `version_step`, so an admin could outrank it.
+    if user.access.role == Role::Admin {
+        return Err("the user is an admin, and could undo this change; nothing was changed. Run `gramme user rotate-secret \
+                    NAME --role ROLE`".to_owned());
+    }
+    Ok(User { access: access.clone(), ..user.clone() })
+}
+
 /// Returns the later of a new backup's time and the one in `newest`, which does not count if it is in the future.
 fn later_backup(
     newest: Option<&MetadataRecord>,
@@ -575,8 +584,8 @@ pub(crate) fn version_step(scope: &Scope, change: &PropertiesChange) -> u64 {
         {
             1 << 16
         }
-        PropertiesChange::User { .. } => 4,
-        PropertiesChange::Permissions { .. }
+        PropertiesChange::User { .. }
+        | PropertiesChange::Permissions { .. }
         | PropertiesChange::CreateIndex(_)
         | PropertiesChange::DropIndex
         | PropertiesChange::BackgroundLimit(_)
@@ -597,7 +606,6 @@ impl BucketType {
 
 #[cfg(test)]
 mod tests {
-    use gramme_api::Role;
     use gramme_quorum::Quorum;
     use gramme_step::BatchOp;
 
@@ -695,7 +703,7 @@ mod tests {
     fn change_of_permissions_does_not_undo_concurrent_rotation() {
         let buckets = Buckets::initial();
         let scope = Scope { bucket_type: USERS.to_owned(), bucket: Some("web".into()) };
-        let access = gramme_api::Access { role: Role::Read, buckets: Vec::new() };
+        let access = Access { role: Role::Read, buckets: Vec::new() };
         let set_secret = |byte| {
             let secret = gramme_api::Secret { hash: [byte; 32], expires_at: 0 };
             let user = User { access: access.clone(), secret, old_secret: None };
@@ -717,7 +725,7 @@ mod tests {
         let user_scope =
             |name: &str| Scope { bucket_type: USERS.to_owned(), bucket: Some(name.to_owned().into()) };
         let user = |role| User {
-            access: gramme_api::Access { role, buckets: vec!["b*".to_owned()] },
+            access: Access { role, buckets: vec!["b*".to_owned()] },
             secret: gramme_api::Secret { hash: [7; 32], expires_at: 0 },
             old_secret: None,
         };

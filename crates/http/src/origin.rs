@@ -64,7 +64,7 @@ impl OriginCheck {
         let content_type =
             text(header::CONTENT_TYPE).and_then(|value| value.split(';').next()).unwrap_or_default();
         if is_admin
-            && matches!(parts.method, Method::POST | Method::PUT)
+            && matches!(parts.method, Method::POST | Method::PUT | Method::PATCH)
             && !content_type.trim().eq_ignore_ascii_case(wanted)
         {
             let message = format!("this request needs the header Content-Type: {wanted}");

@@ -134,36 +134,54 @@ impl Selection {
         has_no_names && self.bucket_type.is_none() && !self.no_keys
     }
 
-    /// Returns `true` if the options for types select a bucket of `stored_type`. An empty name stands for the type itself.
-    pub(crate) fn has_type(&self, stored_type: &str, bucket: &[u8]) -> bool {
-        let only = self.bucket_type.or_else(|| self.bucket().map(BucketType::implied_by));
-        only.is_none_or(|only| only.includes(stored_type, bucket))
+    /// Returns the buckets that the options name, or `None` if any bucket can be selected.
+    pub(crate) fn named_buckets(&self) -> Option<Vec<&[u8]>> {
+        match self.bucket() {
+            Some(bucket) => Some(vec![bucket]),
+            None if self.key.is_empty() => None,
+            None => self.key.iter().map(|argument| self.split_key(argument).0).collect(),
+        }
+    }
+
+    /// Returns `true` if the options select keys of this bucket.
+    pub(crate) fn has_bucket(&self, stored_type: &str, bucket: &[u8]) -> bool {
+        match self.named_buckets() {
+            Some(named) => named.into_iter().any(|name| self.matches(Some(name), stored_type, bucket)),
+            None => self.matches(None, stored_type, bucket),
+        }
     }
 
     /// Returns `true` if `argument`, a value of `--key`, names `key`.
     pub(crate) fn is_name_of(&self, argument: &OsStr, key: &Key) -> bool {
-        let name = argument.as_bytes();
-        match name.iter().position(|byte| *byte == b'/').filter(|_| self.bucket().is_none()) {
-            Some(at) => {
-                let bucket_type = self.bucket_type.unwrap_or_else(|| BucketType::implied_by(&name[..at]));
-                name[..at] == *key.bucket()
-                    && name[at + 1..] == *key.key()
-                    && bucket_type.includes(key.bucket_type(), key.bucket())
-            }
-            None => name == key.key(),
-        }
-    }
-
-    /// Returns the name of the only selected bucket, if there is one.
-    pub(crate) fn bucket(&self) -> Option<&[u8]> {
-        self.db.as_ref().map(String::as_bytes).or(self.bucket.as_deref().map(OsStrExt::as_bytes))
+        let (bucket, name) = self.split_key(argument);
+        name == key.key() && self.matches(bucket, key.bucket_type(), key.bucket())
     }
 
     pub(crate) fn contains(&self, key: &Key) -> bool {
-        self.has_type(key.bucket_type(), key.bucket())
-            && self.bucket().is_none_or(|only| only == key.bucket())
+        self.matches(self.bucket(), key.bucket_type(), key.bucket())
             && self.prefix.as_ref().is_none_or(|prefix| key.key().starts_with(prefix.as_bytes()))
             && (self.key.is_empty() || self.key.iter().any(|only| self.is_name_of(only, key)))
+    }
+
+    /// Returns `true` if a stored bucket has the selected type, and is the `named` one if there is one.
+    fn matches(&self, named: Option<&[u8]>, stored_type: &str, bucket: &[u8]) -> bool {
+        let bucket_type = self.bucket_type.or_else(|| named.map(BucketType::implied_by));
+        named.is_none_or(|name| name == bucket)
+            && bucket_type.is_none_or(|only| only.includes(stored_type, bucket))
+    }
+
+    /// Returns the bucket, if any, and the key that a value of `--key` names.
+    fn split_key<'a>(&'a self, argument: &'a OsStr) -> (Option<&'a [u8]>, &'a [u8]) {
+        let name = argument.as_bytes();
+        match (self.bucket(), name.iter().position(|byte| *byte == b'/')) {
+            (None, Some(at)) => (Some(&name[..at]), &name[at + 1..]),
+            (bucket, _) => (bucket, name),
+        }
+    }
+
+    /// Returns the value of `--db` or `--bucket`.
+    fn bucket(&self) -> Option<&[u8]> {
+        self.db.as_ref().map(String::as_bytes).or(self.bucket.as_deref().map(OsStrExt::as_bytes))
     }
 }
 

@@ -113,7 +113,7 @@ pub(crate) struct WriteArgs {
     /// strict key is written only if it has not changed since
     #[arg(long, conflicts_with = "blind")]
     pub(crate) context: Option<String>,
-    /// Write without a context or a read. Existing values remain as siblings
+    /// Write without a context. Existing values remain as siblings
     #[arg(long)]
     pub(crate) blind: bool,
     /// Print the new context, the write receipt and a strict key's fencing token to standard error

@@ -94,9 +94,6 @@ fn set_permissions(
     let buckets = buckets.unwrap_or_else(|| before.buckets.clone());
     let request = PermissionsRequest { role, buckets: buckets.clone() };
     check_success(send(client, "PATCH", name, serde_json::to_vec(&request)?)?)?;
-    if before.role == Role::Admin && role != Role::Admin {
-        warn_without_admin(list.users.iter().filter(|user| user.name != name));
-    }
     let after = UserInfo { role, buckets, ..before.clone() };
     write_stdout(render(&UsersResponse { users: vec![after], ..list }).as_bytes())
 }

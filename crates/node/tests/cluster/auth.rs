@@ -296,5 +296,8 @@ fn permissions_change_without_new_secret() -> anyhow::Result<()> {
                 .context(option)?;
         }
     }
-    Ok(())
+    cluster.admin(0, &["user", "set-permissions", "web", "--role=admin"])?;
+    let demotion = cluster.admin(0, &["user", "set-permissions", "web", "--role=read"]);
+    ensure!(demotion.is_err_and(|error| error.to_string().contains("rotate-secret")));
+    cluster.admin(0, &["user", "rotate-secret", "web", "--role=read"]).map(drop)
 }

@@ -22,9 +22,7 @@ pub(super) fn find_missing<'a>(
     let mut missing = Vec::new();
     for index in saved {
         let SavedIndex { bucket_type, bucket, name, definition } = index;
-        if !selection.has_type(bucket_type, &index.bucket_bytes())
-            || selection.bucket().is_some_and(|only| index.bucket_bytes() != only)
-        {
+        if !selection.has_bucket(bucket_type, &index.bucket_bytes()) {
             continue;
         }
         let id = (bucket_type, bucket, name);
@@ -32,7 +30,7 @@ pub(super) fn find_missing<'a>(
             None => missing.push(index),
             Some(existing) if existing.definition == *definition => {}
             Some(_) => print_stderr(&format!(
-                "gramme: kept an index that differs from the backup's {}; to restore it, run `gramme index drop`, and \
+                "gramme: kept an index that differs from the backup's {}; to restore it, run `gramme index drop BUCKET NAME`, and \
                  restore with `--no-keys --properties`",
                 describe(index)
             )),

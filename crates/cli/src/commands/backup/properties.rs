@@ -27,7 +27,7 @@ pub(super) struct Differences {
     /// Those of the selected buckets and bucket types. Buckets come first, so that a Redis database never inherits
     /// `strict_keys` that it overrides.
     selected: Vec<SavedProperties>,
-    /// Those of a bucket type of which only one bucket is selected. Setting them would affect other buckets.
+    /// Those of a bucket type of which only some buckets are selected. Setting them would affect other buckets.
     inherited: Vec<SavedProperties>,
 }
 
@@ -38,19 +38,22 @@ impl Differences {
         selection: &Selection,
     ) -> anyhow::Result<Self> {
         let (current, mut found): (Vec<SavedProperties>, _) = (client.get_json(ALL_PATH)?, Self::default());
-        let only_bucket = selection.bucket().map(encode_segment);
+        let named = selection.named_buckets();
         for saved in saved {
             let (bucket_type, bucket) = match saved.path.split('/').collect::<Vec<_>>()[..] {
                 ["", "types", name, "props"] => (name, None),
                 ["", "types", name, "buckets", bucket, "props"] => (name, Some(bucket)),
                 _ => anyhow::bail!("the backup has properties with the invalid path {}", saved.path),
             };
-            let list = match (bucket, &only_bucket) {
-                (None, Some(_)) => &mut found.inherited,
-                (Some(bucket), Some(only)) if bucket != only => continue,
-                _ => &mut found.selected,
+            let is_selected = match &named {
+                Some(named) => named.iter().any(|name| {
+                    bucket.is_none_or(|bucket| bucket == encode_segment(name))
+                        && selection.has_bucket(bucket_type, name)
+                }),
+                None => selection.has_bucket(bucket_type, bucket.unwrap_or_default().as_bytes()),
             };
-            let bucket = bucket.or(only_bucket.as_deref()).unwrap_or_default();
+            let list =
+                if bucket.is_none() && named.is_some() { &mut found.inherited } else { &mut found.selected };
             let current =
                 current.iter().find(|current| current.path == saved.path).map(|current| &current.body.props);
             let mut difference = saved.clone();
@@ -58,7 +61,7 @@ impl Differences {
                 .body
                 .props
                 .retain(|name, value| current.and_then(|current| current.get(name)) != Some(value));
-            if selection.has_type(bucket_type, bucket.as_bytes()) && !difference.body.props.is_empty() {
+            if is_selected && !difference.body.props.is_empty() {
                 list.push(difference);
             }
         }
@@ -80,6 +83,11 @@ impl Differences {
             } else if is_dry_run {
                 write_stdout(format!("dry run: set the properties of {difference}\n").as_bytes())?;
             }
+        }
+        if is_requested && self.selected.is_empty() {
+            print_stderr(
+                "gramme: no selected properties differ; a named bucket of another type than `default` needs --type",
+            );
         }
         for difference in self.inherited.iter().map(describe) {
             print_stderr(&format!("gramme: not restored without --type and --properties: {difference}"));

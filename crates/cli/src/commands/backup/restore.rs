@@ -297,16 +297,12 @@ fn check_cluster(
          Upgrade the nodes, and run `gramme plan upgrade` and `gramme plan commit --id ID`"
     );
     let is_implicit = selection.is_everything() && !selection.all;
-    let is_database = selection.bucket().and_then(StrictKeys::database).is_some();
     let message = if args.dry_run || selection.no_keys {
         return Ok(());
     } else if is_implicit && status.nodes.iter().any(|node| node.keys != Some(0)) {
         "the cluster has data, and a full restore brings back every key that was deleted since the backup, such as ended \
          sessions. Nothing was restored. Select keys with --db, --type, --bucket, --prefix or --key, or add --all"
-    } else if (selection.is_everything() || is_database)
-        && selection.bucket_type.is_none()
-        && differences.keeps_other_strict_keys(args.properties)
-    {
+    } else if selection.bucket_type.is_none() && differences.keeps_other_strict_keys(args.properties) {
         "the backup has other strict_keys than the cluster, so Redis clients might not see its strict keys. Nothing was \
          restored. Restore the patterns first with `--type redis --no-keys --properties`, or select keys with --type"
     } else {

@@ -68,7 +68,9 @@ impl Target {
                 "these nodes need TLS; pass the certificate of their CA with --cacert",
             ));
         }
-        let members = client.status()?.nodes.len();
+        let status = client.status()?;
+        crate::logging::print_stderr(&format!("measuring the cluster '{}'", status.cluster));
+        let members = status.nodes.len();
         if client.node_count() < members {
             eprintln!(
                 "warning: the CPU time is incomplete, because --endpoint does not list all {members} nodes"

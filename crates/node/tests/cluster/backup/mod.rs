@@ -371,6 +371,13 @@ fn backup_and_restore_follow_properties_and_siblings() -> anyhow::Result<()> {
     cluster.set_secret(&admin);
     cluster.run(&["props", "--type", "redis", "strict_keys=other:*"])?;
     expect(&cluster, &["restore", &saved, "--db", "0", "--properties"], 4, "Restore the patterns first")?;
+    expect(&cluster, &["restore", &saved, "--key", "0/plain"], 4, "Restore the patterns first")?;
+    expect(
+        &cluster,
+        &["restore", &saved, "--key", "b/resolved", "--properties"],
+        0,
+        "no selected properties differ",
+    )?;
     cluster.run(&["restore", &saved, "--type", "redis", "--no-keys", "--properties"])?;
     expect(&cluster, &["restore", &saved, "--db", "0"], 0, "1 unchanged").map(drop)
 }
