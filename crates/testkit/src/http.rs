@@ -98,7 +98,7 @@ impl HttpClient {
         for (name, value) in headers {
             request = request.header(*name, *value);
         }
-        let sent = if matches!(method, "PUT" | "POST") {
+        let sent = if matches!(method, "PUT" | "POST" | "PATCH") {
             self.agent.run(request.body(body)?)
         } else {
             self.agent.run(request.body(())?)

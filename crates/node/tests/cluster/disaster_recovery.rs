@@ -164,7 +164,7 @@ fn removed_node_cannot_restart(cluster: &mut TestCluster) -> anyhow::Result<()> 
     })?;
     let health_checks = &cluster.http(3).get("/admin/status")?.json()?["checks"];
     ensure!(
-        health_checks[1].is_null() && health_checks.to_string().contains("backup saved --partial"),
+        health_checks[1].is_null() && health_checks.to_string().contains("backup saved --create --partial"),
         "{health_checks}"
     );
     cluster.kill(3)?;

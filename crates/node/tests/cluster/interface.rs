@@ -83,6 +83,7 @@ fn every_documented_operation_is_served() -> anyhow::Result<()> {
         ("GET", "/admin/users", "", 200),
         ("GET", "/admin/backup/users", "", 200),
         ("PUT", "/admin/users/ada", r#"{"role": "admin"}"#, 403),
+        ("PATCH", "/admin/users/ada", r#"{"role": "read", "buckets": []}"#, 403),
         ("DELETE", "/admin/users/ada", "", 403),
         ("GET", "/admin/auth/challenge/1", "", 200),
         ("POST", "/console/plan", r#"{"plan": "", "decision": "commit"}"#, 409),
