@@ -259,8 +259,8 @@ mod tests {
         assert!(required(Method::POST, "/buckets/b/keys").starts_with("Bucket(Write, Some("));
         assert_eq!(required(Method::GET, "/buckets"), "Bucket(Read, None)");
         for (role, targets) in [
-            ("Cluster(Monitor)", "/metrics /stats /admin/status"),
-            ("Cluster(Read)", "/ /console/data /admin/ring /admin/plan /admin/transfers"),
+            ("Cluster(Monitor)", "/ /metrics /stats /admin/status"),
+            ("Cluster(Read)", "/console/data /admin/ring /admin/plan /admin/transfers"),
             (
                 "Cluster(Backup)",
                 "/admin/backup/start /admin/backup/objects /admin/backup/digests /admin/backup/properties /admin/backup/users",
