@@ -109,9 +109,13 @@ impl MakeWriter<'_> for Queue {
 }
 
 impl Queue {
-    fn start(out: File) -> io::Result<Self> {
+    fn new() -> (Self, Receiver<Vec<u8>>) {
         let (lines, queue) = sync_channel(AUDIT_QUEUE_CAPACITY);
-        let this = Self { lines, pending: Arc::default(), dropped: Arc::default(), capacity: QUEUE_CAPACITY };
+        (Self { lines, pending: Arc::default(), dropped: Arc::default(), capacity: QUEUE_CAPACITY }, queue)
+    }
+
+    fn start(out: File) -> io::Result<Self> {
+        let (this, queue) = Self::new();
         let (pending, dropped) = (Arc::clone(&this.pending), Arc::clone(&this.dropped));
         std::thread::Builder::new()
             .name("log".to_owned())
@@ -208,20 +212,14 @@ impl Visit for Message {
 mod tests {
     use super::*;
 
-    /// Checks that writes do not block, and are counted as dropped, while the log pipe is not being read.
     #[test]
-    fn blocked_reader_drops_and_counts_lines_without_blocking() {
-        let (mut reader, writer) = io::pipe().expect("a pipe");
-        let mut queue = Queue::start(File::from(std::os::fd::OwnedFd::from(writer))).expect("a thread");
-        let line = [b"x".repeat(1_000), b"\n".to_vec()].concat();
-        for _ in 0..2 * QUEUE_CAPACITY {
-            queue.write_all(&line).expect("writes never fail");
+    fn full_queue_drops_and_counts_lines_without_blocking() {
+        let (mut queue, lines) = Queue::new();
+        for _ in 0..QUEUE_CAPACITY + 7 {
+            queue.write_all(b"line\n").expect("writes never fail");
         }
-        let dropped = queue.dropped.load(Ordering::Relaxed);
-        assert!(dropped > 0 && dropped < 2 * QUEUE_CAPACITY as u64, "{dropped}");
-        let mut read = vec![0; line.len()];
-        io::Read::read_exact(&mut reader, &mut read).expect("the first line");
-        assert_eq!(read, line);
+        assert_eq!(queue.dropped.load(Ordering::Relaxed), 7);
+        assert_eq!(lines.try_iter().count(), QUEUE_CAPACITY);
     }
 
     #[test]

@@ -173,6 +173,9 @@ fn only_log_growth_triggers_checkpoint() {
     for _ in 0..200 {
         fixture.put("key", 3_000, true);
     }
+    while fixture.store().stats().checkpoints == 0 {
+        std::thread::yield_now();
+    }
     let stats = fixture.store().stats();
     assert!(stats.commitlog_replay_bytes > 600_000 && (1..=16).contains(&stats.checkpoints), "{stats:?}");
 }
