@@ -97,6 +97,14 @@ pub struct IndexInfo {
     pub nodes: Vec<IndexNode>,
 }
 
+impl IndexInfo {
+    /// Returns the decoded name of the bucket.
+    #[must_use]
+    pub fn bucket_bytes(&self) -> Vec<u8> {
+        percent_encoding::percent_decode_str(&self.bucket).collect()
+    }
+}
+
 /// Whether an index can be queried.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -175,6 +183,8 @@ pub enum TermValue {
     /// A string, in which bytes that are not UTF-8 are replaced.
     String(String),
     Number(serde_json::Number),
+    /// A second field that is missing, is `null` or cannot be indexed.
+    Null,
 }
 
 impl fmt::Display for TermValue {
@@ -182,6 +192,7 @@ impl fmt::Display for TermValue {
         match self {
             Self::String(string) => string.fmt(f),
             Self::Number(number) => number.fmt(f),
+            Self::Null => f.write_str("null"),
         }
     }
 }

@@ -256,7 +256,7 @@ impl Buckets {
     }
 
     /// Returns the patterns of all Redis databases, or `None` if this node has not received the records yet.
-    pub(crate) fn strict_keys(&self) -> Option<&StrictKeys> {
+    pub fn strict_keys(&self) -> Option<&StrictKeys> {
         self.has_records().then_some(&self.strict_keys)
     }
 

@@ -17,7 +17,7 @@ use bytes::Bytes;
 use gramme_api::{ClientGet, GetResult, IndexItem, IndexResult, Response, shard_of};
 use gramme_base::{debug_panic, planted};
 use gramme_cluster::{ClusterState, QuorumSpec};
-use gramme_index::{Index, Query, QueryError, RowRange, Term};
+use gramme_index::{Condition, Index, Query, QueryError, RowRange, Term};
 use gramme_object::Key;
 use gramme_quorum::{GetError, GetOptions, Quorum, QuorumNotMet, ReplicaError, ReplicaSet};
 use gramme_ring::{KeyHash, NodeId};
@@ -57,6 +57,8 @@ struct PendingPage {
     request_id: ClientRequestId,
     query: Query,
     index: Arc<Index>,
+    /// The query's conditions, which its candidates share.
+    conditions: Arc<[Condition]>,
     r: Quorum,
     /// The hash of the key group, if the index is per group.
     group: Option<KeyHash>,
@@ -150,6 +152,7 @@ impl PendingPage {
         Ok(Self {
             request_id,
             index,
+            conditions: query.conditions.as_slice().into(),
             r,
             group: group.map(|group| cluster.map.hash_key(group).hash),
             range,
@@ -179,7 +182,7 @@ impl PendingPage {
     }
 
     /// Starts a round, and returns the nodes to ask and the request.
-    fn start_round(&mut self, cluster: &ClusterState) -> (Vec<NodeId>, ScanIndex) {
+    fn start_round(&mut self, cluster: &ClusterState, timeout_ms: u32) -> (Vec<NodeId>, ScanIndex) {
         let nodes: Vec<NodeId> = match self.group {
             Some(_) => self.owner_set(cluster, 0).map(|set| set.owners).unwrap_or_default(),
             None => cluster.map.members().iter().map(|member| member.id).collect(),
@@ -196,6 +199,7 @@ impl PendingPage {
             range: self.range.clone(),
             is_reversed: self.query.is_reversed,
             limit: wanted.min(share) as u32,
+            timeout_ms,
         };
         (nodes, request)
     }
@@ -221,7 +225,9 @@ impl PendingPage {
         }
         let candidate = |row: Bytes| {
             let (term, key) = self.index.split_row(&row)?;
-            Some(CandidateRow { row, term, key, outcome: None })
+            let is_hidden = self.index.name.is_database()
+                && cluster.buckets.strict_keys().is_some_and(|patterns| patterns.is_hidden(&key));
+            (!is_hidden).then_some(CandidateRow { row, term, key, outcome: None })
         };
         let covered = found.into_iter().filter(|row| searched.contains(row) && !self.range.contains(row));
         let rows = covered.filter_map(candidate);
@@ -316,7 +322,8 @@ impl Coordinator {
     /// Starts a round under a new request ID, so that late replies to earlier rounds are ignored.
     fn start_round(&mut self, local: &mut ShardContext<'_>, id: RequestId) {
         let Some(page) = self.index_queries.pages.renumber(local.cx, id) else { return };
-        let (nodes, request) = page.start_round(local.cluster);
+        let timeout_ms = page.remaining_ms(local.cx);
+        let (nodes, request) = page.start_round(local.cluster, timeout_ms);
         for node in nodes {
             local.cx.send(
                 node,
@@ -397,7 +404,12 @@ impl Coordinator {
         // A get times out before the query does, so that the error can name the replicas.
         let (window, timeout_ms) = (page.window(), remaining_ms - remaining_ms / 16);
         let PendingPage {
-            stage: Stage::Confirming(Candidates { rows, started, .. }), index, query, r, ..
+            stage: Stage::Confirming(Candidates { rows, started, .. }),
+            index,
+            conditions,
+            query,
+            r,
+            ..
         } = &mut page.state
         else {
             return debug_panic!("the round has not ended");
@@ -409,7 +421,13 @@ impl Coordinator {
             let options = GetOptions { r: *r, sloppy: Some(false), timeout_ms, ..GetOptions::default() };
             let projection = (key.is_crdt() && !query.with_values).then(|| index.projection());
             let get = ClientGet { key: key.clone(), options, projection };
-            Candidate { query: id, index: Arc::clone(index), row: row.clone(), get }
+            Candidate {
+                query: id,
+                index: Arc::clone(index),
+                conditions: Arc::clone(conditions),
+                row: row.clone(),
+                get,
+            }
         };
         let candidates: Vec<_> = rows.iter().take(window).skip(*started).map(candidate).collect();
         *started += candidates.len();
@@ -440,12 +458,16 @@ impl Coordinator {
         request_id: ClientRequestId,
         response: Response,
     ) {
-        let Some(Candidate { query, index, row, get }) = self.index_queries.reads.remove(&request_id) else {
+        let Some(Candidate { query, index, conditions, row, get }) =
+            self.index_queries.reads.remove(&request_id)
+        else {
             return self.on_watch_read(local, request_id, &response);
         };
         let Response::Get(result) = response else { return debug_panic!("a get had another response") };
-        let rows =
-            result.as_ref().map(|found| index.visible_rows(&get.key, &found.object)).unwrap_or_default();
+        let rows = result
+            .as_ref()
+            .map(|found| index.visible_rows(&get.key, &found.object, &conditions))
+            .unwrap_or_default();
         let cost_bytes = result.as_ref().map_or(0, value_bytes) + rows.iter().map(Bytes::len).sum::<usize>();
         let has_term =
             rows.contains(&row) || planted!(IndexTrustRows) || planted!(IndexAnyTerm) && !rows.is_empty();

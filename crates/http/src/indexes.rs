@@ -205,6 +205,7 @@ pub(crate) async fn query(handle: &Handle, path: &IndexPath, parts: &Parts) -> R
 fn render_item(IndexItem { key, term, value }: &IndexItem) -> QueryItem<Option<Item<'_>>> {
     let render = |value| {
         let number = match value {
+            FieldValue::Null => return TermValue::Null,
             FieldValue::Integer(integer) => serde_json::Number::from_i128(integer),
             FieldValue::Float(float) => serde_json::Number::from_f64(float),
             _ => None,
@@ -246,10 +247,10 @@ pub(crate) fn parse_query(index: IndexName, uri: &Uri) -> Result<Query, HttpErro
             }
             "group" => query.group = Some(value),
             "values" => query.with_values = params::parse_bool(name, &String::from_utf8_lossy(&value))?,
+            "skipped" => query.lists_skipped = params::parse_bool(name, &String::from_utf8_lossy(&value))?,
             "reverse" | "limit" | "after" | "timeout" => {}
             _ => {
-                let known =
-                    "eq, gt, gte, lt, lte, starts_with, group, values, reverse, limit, after and timeout";
+                let known = "eq, gt, gte, lt, lte, starts_with, group, skipped, values, reverse, limit, after and timeout";
                 return Err(params::bad(name, &format!("unknown parameter; an index query accepts {known}")));
             }
         }

@@ -271,6 +271,7 @@ paths:
         - { name: lte, in: query, schema: { type: string } }
         - { name: starts_with, in: query, schema: { type: string } }
         - { name: group, in: query, description: The key group of a per-group index, schema: { type: string } }
+        - { name: skipped, in: query, description: List the keys that are not indexed completely, schema: { type: boolean } }
         - { name: values, in: query, description: Whether items include their values, schema: { type: boolean } }
         - { name: reverse, in: query, schema: { type: boolean } }
         - { name: limit, in: query, schema: { type: integer, minimum: 1, maximum: 1000, default: 100 } }
@@ -799,7 +800,10 @@ components:
       properties:
         <<: [*sibling, *versions]
         key: { type: string, description: Percent-encoded if it is not text or contains % }
-        term: { type: array, description: The value of each indexed field, items: { anyOf: [{ type: string }, { type: number }] } }
+        term:
+          type: array
+          description: The value of each indexed field. The second can be null. Empty for a skipped key
+          items: { anyOf: [{ type: string }, { type: number }, { type: "null" }] }
     IndexPage:
       type: object
       required: [items]

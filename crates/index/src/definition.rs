@@ -4,7 +4,7 @@ use std::fmt;
 use std::str::FromStr;
 
 use bytes::Bytes;
-use gramme_object::{GROUPED_TYPE, Key, KeyError, limits};
+use gramme_object::{BucketType, GROUPED_TYPE, Key, KeyError, REDIS_TYPE, STRICT_TYPE, limits};
 
 /// The maximum number of indexes of one bucket.
 pub const MAX_INDEXES_PER_BUCKET: usize = 8;
@@ -35,7 +35,7 @@ pub struct Definition {
 /// An indexed field.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Field {
-    /// A dotted path in a JSON object, or the literal name of a field of a hash.
+    /// A dotted path in a JSON document, or the literal name of a field of a hash.
     pub name: String,
     pub field_type: FieldType,
 }
@@ -43,10 +43,10 @@ pub struct Field {
 /// The values that a field accepts, and their order.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum FieldType {
-    /// JSON strings and booleans, and any field of a hash, ordered by their bytes.
+    /// Strings, and the text of JSON numbers and booleans, ordered by their bytes.
     #[default]
     String,
-    /// JSON numbers, and the fields of a hash that have that syntax, ordered by value.
+    /// JSON numbers, and strings that have that syntax, ordered by value.
     Number,
 }
 
@@ -110,10 +110,21 @@ impl IndexName {
         Key::new(&self.bucket_type, &self.bucket, name)
     }
 
-    /// Returns the [`bucket_id`] of the keys in the index's bucket.
+    /// Returns `true` if the bucket is a Redis database.
     #[must_use]
-    pub fn bucket_id(&self) -> Bytes {
-        self.key(b"-").map(|key| Bytes::copy_from_slice(bucket_id(&key))).unwrap_or_default()
+    pub fn is_database(&self) -> bool {
+        self.bucket_type == REDIS_TYPE && BucketType::Redis.includes(STRICT_TYPE, &self.bucket)
+    }
+
+    /// Returns the bucket types of the covered keys. A Redis database includes its strict keys.
+    pub fn stored_types(&self) -> impl Iterator<Item = &str> {
+        [self.bucket_type.as_str()].into_iter().chain(self.is_database().then_some(STRICT_TYPE))
+    }
+
+    /// Returns each [`bucket_id`] of the covered keys.
+    pub fn bucket_ids(&self) -> impl Iterator<Item = Bytes> {
+        let keys = self.stored_types().flat_map(|bucket_type| Key::new(bucket_type, &self.bucket, "-"));
+        keys.map(|key| Bytes::copy_from_slice(bucket_id(&key)))
     }
 
     /// Returns `true` if both indexes belong to the same bucket.

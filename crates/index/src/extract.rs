@@ -10,72 +10,99 @@
 use bytes::Bytes;
 use gramme_base::planted;
 use gramme_object::{
-    ConflictResolution, Content, Key, Object, Projection, TimeBounds, ValueView, VisibleObject,
+    ConflictResolution, Content, Key, Object, Projection, STRICT_TYPE, TimeBounds, ValueView, VisibleObject,
 };
-use serde_json::value::RawValue;
 
-use crate::json::{self, Members};
-use crate::{Definition, Field, FieldType, Index, Term};
+use crate::json::{Document, Match};
+use crate::query::meets_long_conditions;
+use crate::term::NULL_TAG;
+use crate::{Condition, Field, Index, Term};
 
-/// The maximum number of elements of an array that are indexed.
-pub const MAX_ARRAY_TERMS: usize = 100;
+/// The maximum number of terms of one JSON value in one index.
+pub const MAX_VALUE_TERMS: usize = 100;
 /// The maximum size of the rows of one JSON value in one index. Each row repeats the key and the second field, so a small array
 /// could otherwise have rows of hundreds of times its size.
 const MAX_VALUE_ROW_BYTES: usize = 16 << 10;
+/// The start of the row of a key that is not indexed completely. Other rows start with a tag, or with a group and a tag.
+pub(crate) const SKIPPED_PREFIX: &[u8] = b"/?";
 
 /// The rows of one key in one index.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct KeyRows {
     /// The distinct rows, in ascending order.
     pub rows: Vec<Bytes>,
-    /// Whether a value was not indexed completely: it is not a JSON object, a field has the wrong type or too many elements,
-    /// or the second field is missing.
+    /// Whether a value was not indexed completely: it is not a JSON object or array, or a field has the wrong type or too many
+    /// values. One of the rows then has no term.
     pub is_skipped: bool,
 }
 
-/// Returns the rows that a replica stores for `object`, for each of the `definitions`.
+/// Returns the rows that a replica stores for `object`, for each of the `indexes`.
 ///
 /// Parses each JSON value once. Takes O(log n) time per version and field for a hash with n fields.
 #[must_use]
-pub fn stored_rows(definitions: &[&Definition], key: &Key, object: &Object) -> Vec<KeyRows> {
+pub fn stored_rows(indexes: &[&Index], key: &Key, object: &Object) -> Vec<KeyRows> {
     if planted!(IndexVisibleOnly) {
         let visible = object.clone().visible(ConflictResolution::for_key(key, false), TimeBounds::exact(0));
-        let visible = visible.unwrap_or_default();
-        return definitions.iter().map(|definition| visible_rows(definition, key, &visible)).collect();
+        return derive_rows(indexes, &[], key, &Values::Visible(&visible.unwrap_or_default()));
     }
-    derive_rows(definitions, key, || object.stored_strings(), |name| object.stored_field(name))
+    derive_rows(indexes, &[], key, &Values::Stored(object))
 }
 
-fn visible_rows(definition: &Definition, key: &Key, visible: &VisibleObject) -> KeyRows {
-    let (mut strings, mut hashes) = (Vec::new(), Vec::new());
-    for content in visible.contents() {
-        match content.view() {
-            ValueView::String(string) => strings.push(string),
-            ValueView::Hash(hash) => hashes.push(hash),
-            ValueView::Set(_) | ValueView::SortedSet(_) => {}
+/// The values from which the rows of a key are derived.
+enum Values<'a> {
+    Stored(&'a Object),
+    Visible(&'a VisibleObject),
+}
+
+impl Values<'_> {
+    fn strings(&self) -> Vec<Content> {
+        let string = |content: &Content| match content.view() {
+            ValueView::String(string) => Some(string),
+            _ => None,
+        };
+        match self {
+            Self::Stored(object) => object.stored_strings(),
+            Self::Visible(visible) => visible.contents().filter_map(string).collect(),
         }
     }
-    let field = |name: &[u8]| hashes.iter().filter_map(|hash| hash.get(name)).collect();
-    derive_rows(&[definition], key, || strings, field).remove(0)
+
+    fn hash_field(&self, field: &Field) -> Vec<Bytes> {
+        let value = |content: &Content| match content.view() {
+            ValueView::Hash(hash) => hash.get(field.name.as_bytes()),
+            _ => None,
+        };
+        match self {
+            Self::Stored(object) => object.stored_field(field.name.as_bytes()),
+            Self::Visible(visible) => visible.contents().filter_map(value).collect(),
+        }
+    }
+
+    /// Returns `true` if a reader can see `first` while all values of `second` are removed or expired.
+    fn can_hide_second(&self, first: &Field, second: &Field) -> bool {
+        match self {
+            Self::Stored(object) => object.has_field_without(first.name.as_bytes(), second.name.as_bytes()),
+            Self::Visible(_) => false,
+        }
+    }
 }
 
-/// Returns the rows of a key for each of the `definitions`, given the key's strings and the values of each hash field.
-fn derive_rows(
-    definitions: &[&Definition],
-    key: &Key,
-    strings: impl FnOnce() -> Vec<Content>,
-    hash_field: impl Fn(&[u8]) -> Vec<Bytes>,
-) -> Vec<KeyRows> {
-    let mut builders: Vec<_> =
-        definitions.iter().map(|definition| RowBuilder::new(definition, key)).collect();
+/// Returns the rows of a key for each of the `indexes`, without the long strings that fail one of the `conditions`.
+fn derive_rows(indexes: &[&Index], conditions: &[Condition], key: &Key, values: &Values<'_>) -> Vec<KeyRows> {
+    let mut builders: Vec<_> = indexes.iter().map(|index| RowBuilder::new(index, conditions, key)).collect();
     let fields = builders.iter().flatten().flat_map(|builder| builder.fields);
-    let names: Vec<&str> = fields.map(|field| json::member_name(&field.name)).collect();
-    for string in (!names.is_empty()).then(strings).into_iter().flatten() {
-        let members = Members::parse(string.as_body(), &names);
-        builders.iter_mut().flatten().for_each(|builder| builder.add_json(members.as_ref()));
+    let paths: Vec<&str> = fields.map(|field| field.name.as_str()).collect();
+    let strings = if paths.is_empty() { Vec::new() } else { values.strings() };
+    for string in &strings {
+        let document = Document::parse(string.as_body(), &paths);
+        for builder in builders.iter_mut().flatten() {
+            match &document {
+                Some(document) => builder.add_json(document),
+                None => builder.rows.is_skipped = true,
+            }
+        }
     }
     if key.is_crdt() {
-        builders.iter_mut().flatten().for_each(|builder| builder.add_hash(&hash_field));
+        builders.iter_mut().flatten().for_each(|builder| builder.add_hash(values));
     }
     builders.into_iter().map(|builder| builder.map(RowBuilder::finish).unwrap_or_default()).collect()
 }
@@ -83,94 +110,135 @@ fn derive_rows(
 /// Collects the rows of one key in one index.
 struct RowBuilder<'a> {
     fields: &'a [Field],
-    /// The parts of the key's name that precede and follow the term in a row.
-    name: (&'a [u8], &'a [u8]),
+    conditions: &'a [Condition],
+    /// The part of the key's name that precedes the term in a row.
+    group: &'a [u8],
+    /// The part that follows the term.
+    name: &'a [u8],
+    /// In a Redis database, 1 for a strict key and 0 for any other. Both can exist under one name.
+    type_byte: Option<u8>,
     rows: KeyRows,
+}
+
+/// A value in a JSON document that has the type of its field.
+struct JsonValue<'a> {
+    found: Match<'a>,
+    encoded: Vec<u8>,
 }
 
 impl<'a> RowBuilder<'a> {
     /// Returns `None` if the index does not cover `key`.
-    fn new(definition: &'a Definition, key: &'a Key) -> Option<Self> {
+    fn new(index: &'a Index, conditions: &'a [Condition], key: &'a Key) -> Option<Self> {
+        let definition = &index.definition;
         let group_bytes = if definition.is_per_group { key.group()?.len() + 1 } else { 0 };
+        let (group, name) = key.key().split_at(group_bytes);
         key.key().starts_with(definition.prefix.as_bytes()).then(|| Self {
             fields: &definition.fields,
-            name: key.key().split_at(group_bytes),
+            conditions,
+            group,
+            name,
+            type_byte: index.name.is_database().then(|| key.is_strict().into()),
             rows: KeyRows::default(),
         })
     }
 
-    /// Adds the terms of a string, given its members if it is a JSON object.
-    fn add_json(&mut self, members: Option<&Members<'_>>) {
-        let Some(members) = members else { return self.rows.is_skipped = true };
-        let mut is_cut = false;
-        let rows = self.combine(|position, field| {
-            let Some(value) = members.find(&field.name) else { return Vec::new() };
-            let mut values = match position {
-                0 => json::elements(value, MAX_ARRAY_TERMS + 1).unwrap_or_else(|| vec![value]),
-                _ => vec![value],
-            };
-            is_cut |= values.len() > MAX_ARRAY_TERMS;
-            values.truncate(MAX_ARRAY_TERMS);
-            values.into_iter().map(|value| encode_json(field.field_type, value)).collect()
-        });
+    fn add_json(&mut self, document: &Document<'a>) {
+        let firsts = self.json_values(document, 0);
+        let has_second = self.fields.len() > 1 && !firsts.is_empty();
+        let seconds = if has_second { self.json_values(document, 1) } else { Vec::new() };
+        let mut count = 0;
         let mut bytes = 0;
-        for row in rows {
-            bytes += row.len() + self.name.1.len();
-            if bytes > MAX_VALUE_ROW_BYTES {
-                return self.rows.is_skipped = true;
+        for first in &firsts {
+            let related = seconds.iter().filter(|second| second.found.belongs_with(&first.found));
+            let mut ends: Vec<&[u8]> = related.map(|second| &second.encoded[..]).collect();
+            if ends.is_empty() {
+                ends.push(if has_second { &[NULL_TAG] } else { &[] });
             }
-            self.push(&row);
+            for end in ends {
+                let row = self.row(&first.encoded, end);
+                count += 1;
+                bytes += row.len();
+                if count > MAX_VALUE_TERMS || bytes > MAX_VALUE_ROW_BYTES {
+                    self.rows.is_skipped = true;
+                    return;
+                }
+                self.rows.rows.push(row);
+            }
         }
-        self.rows.is_skipped |= is_cut;
     }
 
-    fn add_hash(&mut self, values_of: impl Fn(&[u8]) -> Vec<Bytes>) {
-        let rows = self.combine(|_, field| {
-            values_of(field.name.as_bytes()).iter().map(|value| field.field_type.encode(value)).collect()
-        });
-        rows.iter().for_each(|row| self.push(row));
-    }
-
-    /// Returns the start of a row for each combination of the fields' encoded values. A value of the wrong type is `None`.
-    fn combine(&mut self, mut values_of: impl FnMut(usize, &Field) -> Vec<Option<Vec<u8>>>) -> Vec<Vec<u8>> {
-        let mut rows = vec![self.name.0.to_vec()];
-        for (position, field) in self.fields.iter().enumerate() {
-            let values = values_of(position, field);
-            self.rows.is_skipped |= values.contains(&None) || position > 0 && values.is_empty();
-            let extend = |row: &Vec<u8>| -> Vec<_> {
-                values.iter().flatten().map(|value| [&row[..], value].concat()).collect()
+    fn json_values(&mut self, document: &Document<'a>, position: usize) -> Vec<JsonValue<'a>> {
+        let matches = document.find(&self.fields[position].name);
+        self.rows.is_skipped |= matches.is_cut;
+        let mut values = Vec::new();
+        for found in matches.values {
+            let Some(text) = found.text() else {
+                self.rows.is_skipped = true;
+                continue;
             };
-            rows = rows.iter().flat_map(extend).collect();
-            if rows.is_empty() {
-                break;
+            if let Some(encoded) = self.encode(position, text.as_bytes()) {
+                values.push(JsonValue { found, encoded });
             }
         }
-        rows
+        values
     }
 
-    fn push(&mut self, start: &[u8]) {
-        self.rows.rows.push([start, self.name.1].concat().into());
+    fn add_hash(&mut self, values: &Values<'_>) {
+        let Some(first) = self.fields.first() else { return };
+        let firsts: Vec<_> =
+            values.hash_field(first).iter().filter_map(|text| self.encode(0, text)).collect();
+        if firsts.is_empty() {
+            return;
+        }
+        let mut ends = Vec::new();
+        if let Some(second) = self.fields.get(1) {
+            for text in values.hash_field(second) {
+                ends.push(self.encode(1, &text).unwrap_or_else(|| vec![NULL_TAG]));
+            }
+            if ends.is_empty() || values.can_hide_second(first, second) {
+                ends.push(vec![NULL_TAG]);
+            }
+        } else {
+            ends.push(Vec::new());
+        }
+        for first in &firsts {
+            for end in &ends {
+                self.rows.rows.push(self.row(first, end));
+            }
+        }
+    }
+
+    /// Encodes a value of the field at `position`. Returns `None` if it has the wrong type or fails a condition.
+    fn encode(&mut self, position: usize, text: &[u8]) -> Option<Vec<u8>> {
+        let field = &self.fields[position];
+        let encoded = field.field_type.encode(text);
+        self.rows.is_skipped |= encoded.is_none();
+        encoded.filter(|_| meets_long_conditions(self.conditions, position, field, text))
+    }
+
+    /// Returns the row for two encoded values. The second is empty if the index has one field.
+    fn row(&self, first: &[u8], second: &[u8]) -> Bytes {
+        [self.group, first, second, self.name, self.type_byte.as_slice()].concat().into()
     }
 
     fn finish(mut self) -> KeyRows {
+        if self.rows.is_skipped {
+            self.rows
+                .rows
+                .push([SKIPPED_PREFIX, self.group, self.name, self.type_byte.as_slice()].concat().into());
+        }
         self.rows.rows.sort_unstable();
         self.rows.rows.dedup();
         self.rows
     }
 }
 
-fn encode_json(field_type: FieldType, value: &RawValue) -> Option<Vec<u8>> {
-    match field_type {
-        FieldType::String => field_type.encode(json::string(value)?.as_bytes()),
-        FieldType::Number => field_type.encode(value.get().as_bytes()),
-    }
-}
-
 impl Index {
-    /// Returns the rows for the value that a reader of `key` sees, in ascending order. Only these rows are results of a query.
+    /// Returns the rows for the value that a reader of `key` sees, in ascending order. Those that are in the
+    /// [range](Self::range) of a query with the `conditions` are its results.
     #[must_use]
-    pub fn visible_rows(&self, key: &Key, visible: &VisibleObject) -> Vec<Bytes> {
-        visible_rows(&self.definition, key, visible).rows
+    pub fn visible_rows(&self, key: &Key, visible: &VisibleObject, conditions: &[Condition]) -> Vec<Bytes> {
+        derive_rows(&[self], conditions, key, &Values::Visible(visible)).remove(0).rows
     }
 
     /// Returns the part of a hash that [`Self::visible_rows`] needs.
@@ -184,11 +252,17 @@ impl Index {
     #[must_use]
     pub fn split_row(&self, row: &Bytes) -> Option<(Term, Key)> {
         let mut rest = row.clone();
+        let is_strict = self.name.is_database() && rest.split_off(row.len().checked_sub(1)?)[0] == 1;
+        let bucket_type = if is_strict { STRICT_TYPE } else { &self.name.bucket_type };
+        let key = |name: &[u8]| Key::new(bucket_type, &self.name.bucket, name).ok();
+        if let Some(name) = rest.strip_prefix(SKIPPED_PREFIX) {
+            return Some((Term::default(), key(name)?));
+        }
         let group = match self.definition.is_per_group {
-            true => rest.split_to(row.iter().position(|byte| *byte == b'/')? + 1),
+            true => rest.split_to(rest.iter().position(|byte| *byte == b'/')? + 1),
             false => Bytes::new(),
         };
         let term = Term::split_from(&mut rest, self.definition.fields.len())?;
-        Some((term, self.name.key(&[group, rest].concat()).ok()?))
+        Some((term, key(&[group, rest].concat())?))
     }
 }

@@ -1,11 +1,14 @@
 //! Entry points for the fuzz target `fuzz/targets/index.rs`. Not part of the crate's API.
 
+use std::collections::BTreeSet;
+
 use bytes::Bytes;
 use gramme_object::gramme_vclock::{Actor, Context, Dot};
 use gramme_object::{Content, Key, Object, Sibling, Timestamp};
 use serde_json::Value;
 
-use crate::{Definition, Field, FieldType, Index, IndexName, MAX_ARRAY_TERMS, Query, stored_rows};
+use crate::extract::SKIPPED_PREFIX;
+use crate::{Definition, Field, FieldType, Index, IndexName, Query, stored_rows};
 
 /// Indexes arbitrary input as a value, and compares the terms with those of a fully parsed document.
 ///
@@ -25,44 +28,50 @@ pub fn values(input: &[u8]) {
     let fields = ["a", "b", "a.b"].map(|name| {
         [FieldType::String, FieldType::Number].map(|field_type| Field { name: name.to_owned(), field_type })
     });
-    let definitions: Vec<_> = fields
-        .concat()
-        .into_iter()
-        .map(|field| Definition { fields: vec![field], ..Definition::default() })
-        .collect();
-    let together = stored_rows(&definitions.iter().collect::<Vec<_>>(), &key, &object);
-    for (definition, stored) in definitions.into_iter().zip(together) {
-        assert_eq!(stored_rows(&[&definition], &key, &object), std::slice::from_ref(&stored));
-        // The rows of a larger input may be cut.
-        if let Some(document) = serde_json::from_slice::<Value>(input).ok().filter(|_| input.len() < 4_096) {
-            assert_eq!(stored.rows, expected_rows(&definition.fields[0], &document));
+    let name = IndexName::new("default", "b", "i").expect("a valid name");
+    let to_index = |field| Index {
+        name: name.clone(),
+        id: 0,
+        definition: Definition { fields: vec![field], ..Definition::default() },
+    };
+    let indexes: Vec<_> = fields.concat().into_iter().map(to_index).collect();
+    let together = stored_rows(&indexes.iter().collect::<Vec<_>>(), &key, &object);
+    for (index, stored) in indexes.into_iter().zip(together) {
+        assert_eq!(stored_rows(&[&index], &key, &object), std::slice::from_ref(&stored));
+        if let Ok(document) = serde_json::from_slice::<Value>(input)
+            && let Some(expected) = expected_rows(&index.definition.fields[0], &document)
+        {
+            let mut terms = stored.rows.iter().filter(|row| !row.starts_with(SKIPPED_PREFIX));
+            assert!(terms.all(|row| expected.contains(row)));
+            assert!(stored.is_skipped || stored.rows.len() == expected.len());
         }
-        let name = IndexName::new("default", "b", "i").expect("a valid name");
-        let index = Index { name: name.clone(), id: 0, definition };
         assert!(stored.rows.iter().all(|row| index.split_row(row).is_some_and(|(_, found)| found == key)));
         let input = Bytes::copy_from_slice(input);
-        let _ = (index.split_row(&input), index.range(&Query { after: Some(input), ..Query::new(name) }));
+        let _ =
+            (index.split_row(&input), index.range(&Query { after: Some(input), ..Query::new(name.clone()) }));
     }
 }
 
-fn expected_rows(field: &Field, document: &Value) -> Vec<Bytes> {
-    let value = field.name.split('.').try_fold(document, |value, name| value.as_object()?.get(name));
-    let values =
-        value.map_or(&[][..], |value| value.as_array().map_or(std::slice::from_ref(value), Vec::as_slice));
-    let text = |value: &Value| match (field.field_type, value) {
-        (FieldType::String, Value::String(string)) => Some(string.clone()),
-        (FieldType::String, Value::Bool(_)) | (FieldType::Number, Value::Number(_)) => {
-            Some(value.to_string())
+/// Returns the rows without any limit, or `None` if they depend on the notation of a number, which parsing has lost.
+fn expected_rows(field: &Field, document: &Value) -> Option<BTreeSet<Bytes>> {
+    let mut rows = BTreeSet::new();
+    let mut pending = vec![(String::new(), document)];
+    while let Some((path, value)) = pending.pop() {
+        match value {
+            Value::Array(elements) => pending.extend(elements.iter().map(|element| (path.clone(), element))),
+            Value::Object(members) => {
+                pending.extend(members.iter().map(|(name, value)| (format!("{path}.{name}"), value)));
+            }
+            _ if value.is_null() || path.strip_prefix('.') != Some(&field.name) => {}
+            _ if value.is_f64() && field.field_type == FieldType::String => return None,
+            _ => {
+                let text = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
+                let term = field.field_type.encode(text.as_bytes());
+                rows.extend(term.map(|term| Bytes::from([&term[..], b"k"].concat())));
+            }
         }
-        _ => None,
-    };
-    let terms = values
-        .iter()
-        .take(MAX_ARRAY_TERMS)
-        .filter_map(|value| field.field_type.encode(text(value)?.as_bytes()));
-    let rows: std::collections::BTreeSet<_> =
-        terms.map(|term| Bytes::from([&term[..], b"k"].concat())).collect();
-    rows.into_iter().collect()
+    }
+    Some(rows)
 }
 
 #[cfg(test)]

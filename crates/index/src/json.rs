@@ -1,124 +1,247 @@
-//! Finds fields in a JSON object without building a tree of the whole value.
+//! Finds the values at dotted paths in a JSON document, without building a tree of the whole document.
 //!
-//! The object is parsed once for all indexes of a bucket. That pass checks only the syntax, and keeps the wanted members as
+//! The path of a value is the names of the members that contain it, joined with dots. A name may itself contain dots. An array
+//! either adds nothing to the path, or the position of the element. A path can therefore have several values.
+//!
+//! The document is parsed once for all indexes of a bucket. That pass checks only the syntax, and keeps the wanted members as
 //! text. A member that cannot be converted, such as the number `1e999`, thus affects only the indexes on that member.
 //! Otherwise, declaring one index could change the terms of another.
 
+use std::borrow::Cow;
+use std::collections::BTreeMap;
 use std::fmt;
 
 use serde::de::{Deserialize, DeserializeSeed, Deserializer, IgnoredAny, MapAccess, SeqAccess, Visitor};
 use serde_json::value::RawValue;
 
-/// The text of the wanted members of a JSON object.
-pub(crate) struct Members<'a> {
-    names: &'a [&'a str],
-    values: Vec<Option<&'a RawValue>>,
+use crate::MAX_VALUE_TERMS;
+
+/// The maximum number of nested arrays that a path passes through. Each level parses its text again.
+const MAX_ARRAY_DEPTH: usize = 8;
+
+/// A JSON object or array with a valid syntax.
+pub(crate) enum Document<'a> {
+    Object(Members<'a>),
+    Array(&'a RawValue),
 }
 
-impl<'a> Members<'a> {
-    /// Parses `body`, and keeps the members with the given names. Returns `None` unless `body` is a JSON object.
-    pub(crate) fn parse(body: &'a [u8], names: &'a [&'a str]) -> Option<Self> {
+/// The wanted members of an object. Of several members with one name, the last counts.
+type Members<'a> = BTreeMap<&'a str, &'a RawValue>;
+
+/// The values at one path, except for `null`.
+#[derive(Default)]
+pub(crate) struct Matches<'a> {
+    pub(crate) values: Vec<Match<'a>>,
+    /// Whether further values may exist beyond a limit.
+    pub(crate) is_cut: bool,
+}
+
+/// A value that is neither an array nor `null`.
+pub(crate) struct Match<'a> {
+    value: &'a RawValue,
+    /// The array elements that contain the value, unless the path has selected them by position.
+    elements: Vec<Element>,
+}
+
+#[derive(Clone, Copy)]
+struct Element {
+    /// The address of the array's text, which identifies the array within its document.
+    array: *const u8,
+    position: usize,
+}
+
+impl<'a> Document<'a> {
+    /// Parses `body` for later searches of `paths`. Returns `None` unless it is a JSON object or array.
+    pub(crate) fn parse(body: &'a [u8], paths: &[&'a str]) -> Option<Self> {
         // The parser would check the encoding only of the members that are kept.
-        let values = find_members(std::str::from_utf8(body).ok()?, names)?;
-        Some(Self { names, values })
-    }
-
-    /// Returns the value at a dotted `path`, unless it is missing or `null`. Its [`member_name`] must have been wanted.
-    pub(crate) fn find(&self, path: &str) -> Option<&'a RawValue> {
-        let position = self.names.iter().position(|name| *name == member_name(path));
-        debug_assert!(position.is_some(), "the member of {path} was not kept");
-        let mut value = self.values[position?]?;
-        for name in path.split('.').skip(1) {
-            value = find_members(value.get(), &[name])?[0]?;
+        let text = std::str::from_utf8(body).ok()?;
+        if text.trim_ascii_start().starts_with('[') {
+            serde_json::from_str(text).ok().map(Self::Array)
+        } else {
+            find_members(text, paths).map(Self::Object)
         }
-        Some(value).filter(|value| value.get() != "null")
+    }
+
+    /// Returns the values at one of the paths that were passed to [`Self::parse`].
+    pub(crate) fn find(&self, path: &'a str) -> Matches<'a> {
+        let mut search = Search::default();
+        match self {
+            Self::Object(members) => search.visit_members(members, path),
+            Self::Array(array) => search.visit(array, Rest::Path(path)),
+        }
+        search.matches
     }
 }
 
-/// Returns the member of the outermost object that contains a dotted `path`.
-pub(crate) fn member_name(path: &str) -> &str {
-    path.split_once('.').map_or(path, |(name, _)| name)
-}
+impl<'a> Match<'a> {
+    /// Returns the content of a string, or the text of a number or boolean. Returns `None` for an object, and for a string
+    /// that is not valid Unicode.
+    pub(crate) fn text(&self) -> Option<Cow<'a, str>> {
+        match self.value.get().as_bytes().first()? {
+            b'{' => None,
+            b'"' => String::deserialize(self.value).ok().map(Cow::Owned),
+            _ => Some(Cow::Borrowed(self.value.get())),
+        }
+    }
 
-/// Returns the first `limit` elements of an array, or `None` if `value` is not an array.
-pub(crate) fn elements(value: &RawValue, limit: usize) -> Option<Vec<&RawValue>> {
-    value.get().starts_with('[').then(|| value.deserialize_seq(FirstElements(limit)).ok())?
-}
-
-/// Returns the text of a string or a boolean, or `None` for any other value.
-pub(crate) fn string(value: &RawValue) -> Option<String> {
-    match value.get() {
-        text @ ("true" | "false") => Some(text.to_owned()),
-        _ => String::deserialize(value).ok(),
+    /// Returns `false` if the two values are in different elements of one array, such as two lines of an order.
+    pub(crate) fn belongs_with(&self, other: &Self) -> bool {
+        self.elements.iter().all(|ours| {
+            other.elements.iter().all(|theirs| ours.array != theirs.array || ours.position == theirs.position)
+        })
     }
 }
 
-fn find_members<'a>(text: &'a str, names: &[&str]) -> Option<Vec<Option<&'a RawValue>>> {
+/// The part of a path that remains to be matched. The empty path names a member with an empty name.
+#[derive(Clone, Copy)]
+enum Rest<'a> {
+    Path(&'a str),
+    End,
+}
+
+/// Returns the rest of `path` after the member `name`, or `None` if the path does not lead through that member.
+fn strip_name<'a>(path: &'a str, name: &str) -> Option<Rest<'a>> {
+    match path.strip_prefix(name)? {
+        "" => Some(Rest::End),
+        rest => rest.strip_prefix('.').map(Rest::Path),
+    }
+}
+
+/// Splits a leading array position from `path`.
+fn split_position(path: &str) -> Option<(usize, Rest<'_>)> {
+    let name = path.split('.').next()?;
+    let position: usize = name.parse().ok()?;
+    // This rejects other spellings, such as `01`.
+    Some((position, strip_name(path, &position.to_string())?))
+}
+
+/// A depth-first search for the values at a path.
+#[derive(Default)]
+struct Search<'a> {
+    matches: Matches<'a>,
+    elements: Vec<Element>,
+    array_depth: usize,
+}
+
+impl<'a> Search<'a> {
+    fn visit(&mut self, value: &'a RawValue, rest: Rest<'a>) {
+        match (value.get().as_bytes().first(), rest) {
+            (Some(b'n'), _) => {}
+            (Some(b'['), _) if self.array_depth == MAX_ARRAY_DEPTH => self.matches.is_cut = true,
+            (Some(b'['), _) => self.visit_array(value, rest),
+            (Some(b'{'), Rest::Path(path)) => match find_members(value.get(), &[path]) {
+                Some(members) => self.visit_members(&members, path),
+                None => self.matches.is_cut = true,
+            },
+            (_, Rest::Path(_)) => {}
+            (_, Rest::End) if self.matches.values.len() == MAX_VALUE_TERMS => self.matches.is_cut = true,
+            (_, Rest::End) => self.matches.values.push(Match { value, elements: self.elements.clone() }),
+        }
+    }
+
+    fn visit_members(&mut self, members: &Members<'a>, path: &'a str) {
+        for (name, value) in members {
+            if let Some(rest) = strip_name(path, name) {
+                self.visit(value, rest);
+            }
+        }
+    }
+
+    fn visit_array(&mut self, array: &'a RawValue, rest: Rest<'a>) {
+        let selected = match rest {
+            Rest::Path(path) => split_position(path),
+            Rest::End => None,
+        };
+        self.array_depth += 1;
+        let result = array.deserialize_seq(EachElement(|position, element: &'a RawValue| {
+            if let Some((wanted, rest)) = selected {
+                if position == wanted {
+                    self.visit(element, rest);
+                }
+                // The number may also be the name of a member, such as a year, but not a position in an inner array.
+                if !element.get().starts_with('{') {
+                    return;
+                }
+            }
+            self.elements.push(Element { array: array.get().as_ptr(), position });
+            self.visit(element, rest);
+            self.elements.pop();
+        }));
+        debug_assert!(result.is_ok(), "the syntax was checked");
+        self.array_depth -= 1;
+    }
+}
+
+/// Returns the members through which any of the `paths` leads, or `None` unless `text` is an object with valid names.
+fn find_members<'a>(text: &'a str, paths: &[&'a str]) -> Option<Members<'a>> {
     let mut parser = serde_json::Deserializer::from_str(text);
-    let values = parser.deserialize_map(WantedMembers(names)).ok()?;
-    parser.end().ok().map(|()| values)
+    let members = parser.deserialize_map(WantedMembers(paths)).ok()?;
+    parser.end().ok().map(|()| members)
 }
 
-/// Visits an object, and returns the last member with each of the names.
-struct WantedMembers<'a>(&'a [&'a str]);
+/// Visits an object, and returns the members through which any of these paths leads.
+struct WantedMembers<'a, 'de>(&'a [&'de str]);
 
-impl<'de> Visitor<'de> for WantedMembers<'_> {
-    type Value = Vec<Option<&'de RawValue>>;
+impl<'de> Visitor<'de> for WantedMembers<'_, 'de> {
+    type Value = Members<'de>;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("an object")
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Self::Value, A::Error> {
-        let mut values = vec![None; self.0.len()];
-        while let Some(position) = map.next_key_seed(PositionIn(self.0))? {
-            match position {
-                Some(position) => values[position] = Some(map.next_value()?),
-                None => drop(map.next_value::<IgnoredAny>()?),
+        let mut members = Members::new();
+        while let Some(name) = map.next_key_seed(WantedName(self.0))? {
+            if let Some(name) = name {
+                members.insert(name, map.next_value()?);
+            } else {
+                map.next_value::<IgnoredAny>()?;
             }
         }
-        Ok(values)
+        Ok(members)
     }
 }
 
-/// Visits the name of a member, and returns its position in a list.
-struct PositionIn<'a>(&'a [&'a str]);
+/// Visits the name of a member, and returns it if any of these paths leads through the member.
+struct WantedName<'a, 'de>(&'a [&'de str]);
 
-impl<'de> DeserializeSeed<'de> for PositionIn<'_> {
-    type Value = Option<usize>;
+impl<'de> DeserializeSeed<'de> for WantedName<'_, 'de> {
+    type Value = Option<&'de str>;
 
     fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<Self::Value, D::Error> {
         deserializer.deserialize_str(self)
     }
 }
 
-impl Visitor<'_> for PositionIn<'_> {
-    type Value = Option<usize>;
+impl<'de> Visitor<'de> for WantedName<'_, 'de> {
+    type Value = Option<&'de str>;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("a name")
     }
 
     fn visit_str<E>(self, name: &str) -> Result<Self::Value, E> {
-        Ok(self.0.iter().position(|wanted| *wanted == name))
+        let path = self.0.iter().copied().find(|path| strip_name(path, name).is_some());
+        Ok(path.map(|path| &path[..name.len()]))
     }
 }
 
-/// Visits an array, and returns at most this many elements.
-struct FirstElements(usize);
+/// Visits an array, and calls a function with each position and element.
+struct EachElement<F>(F);
 
-impl<'de> Visitor<'de> for FirstElements {
-    type Value = Vec<&'de RawValue>;
+impl<'de, F: FnMut(usize, &'de RawValue)> Visitor<'de> for EachElement<F> {
+    type Value = ();
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("an array")
     }
 
-    fn visit_seq<A: SeqAccess<'de>>(self, mut array: A) -> Result<Self::Value, A::Error> {
-        let mut elements = Vec::new();
+    fn visit_seq<A: SeqAccess<'de>>(mut self, mut array: A) -> Result<(), A::Error> {
+        let mut position = 0;
         while let Some(element) = array.next_element()? {
-            elements.extend((elements.len() < self.0).then_some::<&RawValue>(element));
+            self.0(position, element);
+            position += 1;
         }
-        Ok(elements)
+        Ok(())
     }
 }

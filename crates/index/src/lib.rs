@@ -14,6 +14,6 @@ pub use definition::{
     Definition, DefinitionError, Field, FieldType, Index, IndexName, MAX_INDEXES, MAX_INDEXES_PER_BUCKET,
     bucket_id,
 };
-pub use extract::{KeyRows, MAX_ARRAY_TERMS, stored_rows};
+pub use extract::{KeyRows, MAX_VALUE_TERMS, stored_rows};
 pub use query::{Condition, DEFAULT_LIMIT, MAX_LIMIT, Query, QueryError, RowRange};
 pub use term::{FieldValue, MAX_STRING_BYTES, Term};

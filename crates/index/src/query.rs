@@ -7,7 +7,8 @@ use bytes::Bytes;
 use gramme_base::planted;
 use gramme_object::limits;
 
-use crate::term::encode_string_prefix;
+use crate::extract::SKIPPED_PREFIX;
+use crate::term::{NULL_TAG, encode_string_prefix};
 use crate::{Field, FieldType, Index, IndexName, MAX_STRING_BYTES};
 
 /// The number of items per page, unless a query sets another limit.
@@ -15,8 +16,8 @@ pub const DEFAULT_LIMIT: u32 = 100;
 /// The maximum number of items per page.
 pub const MAX_LIMIT: u32 = 1_000;
 const DEFAULT_TIMEOUT_MS: u32 = 5_000;
-/// The length of a row with two strings of zero bytes and the longest key name.
-const MAX_ROW_BYTES: usize = 2 * (3 + 2 * MAX_STRING_BYTES) + limits::MAX_NAME_BYTES;
+/// The length of a row with two strings of zero bytes and the longest key name, and its bucket type.
+const MAX_ROW_BYTES: usize = 2 * (3 + 2 * MAX_STRING_BYTES) + limits::MAX_NAME_BYTES + 1;
 
 /// A request for one page of the items of an index.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -26,6 +27,8 @@ pub struct Query {
     pub conditions: Vec<Condition>,
     /// The key group. It is required for an index per group, and not allowed for any other.
     pub group: Option<Bytes>,
+    /// Whether to list the keys that are not indexed completely, with empty terms. It excludes conditions and a group.
+    pub lists_skipped: bool,
     /// Whether items are returned in descending order.
     pub is_reversed: bool,
     /// Whether items include their values.
@@ -63,6 +66,7 @@ gramme_base::structs! {
         index: IndexName,
         conditions: Vec<Condition>,
         group: Option<Bytes>,
+        lists_skipped: bool,
         is_reversed: bool,
         with_values: bool,
         limit: u32,
@@ -101,8 +105,8 @@ pub enum QueryError {
     NotNumber(String),
     #[error("the field '{0}' is a number, but `starts_with` requires a string")]
     NotString(String),
-    #[error("the field '{0}' can only be compared with a string of less than {MAX_STRING_BYTES} bytes")]
-    TooLong(String),
+    #[error("a query for the skipped keys can have neither conditions nor a key group")]
+    SkippedWithConditions,
     #[error("the cursor belongs to another index, or to one that was dropped")]
     StaleCursor,
 }
@@ -115,6 +119,7 @@ impl Query {
             index,
             conditions: Vec::new(),
             group: None,
+            lists_skipped: false,
             is_reversed: false,
             with_values: false,
             limit: DEFAULT_LIMIT,
@@ -137,15 +142,50 @@ impl Condition {
         operand
     }
 
+    /// Returns `true` if a term may be too short to decide the condition.
+    fn needs_whole_string(&self, field: &Field) -> bool {
+        field.field_type == FieldType::String && self.operand().len() >= MAX_STRING_BYTES
+    }
+
+    fn accepts_string(&self, string: &[u8]) -> bool {
+        let order = string.cmp(self.operand());
+        match self {
+            Self::Equal(_) => order.is_eq(),
+            Self::Above(_) => order.is_gt(),
+            Self::AtLeast(_) => order.is_ge(),
+            Self::Below(_) => order.is_lt(),
+            Self::AtMost(_) => order.is_le(),
+            Self::StartsWith(prefix) => string.starts_with(prefix),
+        }
+    }
+
+    const fn is_equality(&self) -> bool {
+        matches!(self, Self::Equal(_))
+    }
+
     fn encode_operand(&self, Field { name, field_type }: &Field) -> Result<Vec<u8>, QueryError> {
         match (self, field_type) {
-            (_, FieldType::String) if self.operand().len() >= MAX_STRING_BYTES => {
-                Err(QueryError::TooLong(name.clone()))
-            }
             (Self::StartsWith(prefix), FieldType::String) => Ok(encode_string_prefix(prefix)),
             (Self::StartsWith(_), FieldType::Number) => Err(QueryError::NotString(name.clone())),
             _ => field_type.encode(self.operand()).ok_or_else(|| QueryError::NotNumber(name.clone())),
         }
+    }
+}
+
+/// Returns `false` if `text`, a value of the `field` at `position`, fails a condition that its term cannot decide.
+pub(crate) fn meets_long_conditions(
+    conditions: &[Condition],
+    position: usize,
+    field: &Field,
+    text: &[u8],
+) -> bool {
+    let accepts =
+        |condition: &Condition| !condition.needs_whole_string(field) || condition.accepts_string(text);
+    let equalities = || conditions.iter().filter(|condition| condition.is_equality());
+    if equalities().count() == position {
+        conditions.iter().filter(|condition| !condition.is_equality()).all(accepts)
+    } else {
+        equalities().nth(position).is_none_or(accepts)
     }
 }
 
@@ -188,7 +228,7 @@ impl RowRange {
 }
 
 impl Index {
-    /// Returns the rows that match `query` and follow its cursor.
+    /// Returns the rows that can match `query` and follow its cursor.
     ///
     /// # Errors
     /// Returns [`QueryError`] if the query does not fit the definition, or the cursor is not from this index.
@@ -196,7 +236,13 @@ impl Index {
         if !(1..=MAX_LIMIT).contains(&query.limit) {
             return Err(QueryError::Limit);
         }
-        let mut range = self.matching_rows(self.group_prefix(query)?, &query.conditions)?;
+        let mut range = if !query.lists_skipped {
+            self.matching_rows(self.group_prefix(query)?, &query.conditions)?
+        } else if query.conditions.is_empty() && query.group.is_none() {
+            RowRange::with_prefix(SKIPPED_PREFIX.to_vec())
+        } else {
+            return Err(QueryError::SkippedWithConditions);
+        };
         if let Some(cursor) = &query.after {
             let row = cursor.strip_prefix(&self.id.to_be_bytes()).filter(|row| row.len() <= MAX_ROW_BYTES);
             range.skip_through(row.ok_or(QueryError::StaleCursor)?, query.is_reversed);
@@ -237,7 +283,7 @@ impl Index {
             QueryError::TooManyConditions(names.join(" and "))
         };
         let (equalities, bounds): (Vec<_>, Vec<_>) =
-            conditions.iter().partition(|condition| matches!(condition, Condition::Equal(_)));
+            conditions.iter().partition(|condition| condition.is_equality());
         let mut fields = self.definition.fields.iter();
         for equality in equalities {
             prefix.extend(equality.encode_operand(fields.next().ok_or_else(too_many)?)?);
@@ -246,14 +292,17 @@ impl Index {
             return if bounds.is_empty() { Ok(RowRange::with_prefix(prefix)) } else { Err(too_many()) };
         };
         let mut range = RowRange::with_prefix([&prefix[..], &[field.field_type.tag()]].concat());
+        if bounds.is_empty() {
+            range.from = [&prefix[..], &[NULL_TAG]].concat().into();
+        }
         for bound in bounds {
             let RowRange { from, to } =
                 RowRange::with_prefix([&prefix[..], &bound.encode_operand(field)?].concat());
             match bound {
-                Condition::Above(_) => range.raise_start(to),
-                Condition::AtLeast(_) => range.raise_start(from),
-                Condition::Below(_) => range.lower_end(from),
-                Condition::AtMost(_) => range.lower_end(to),
+                Condition::Above(_) if !bound.needs_whole_string(field) => range.raise_start(to),
+                Condition::Below(_) if !bound.needs_whole_string(field) => range.lower_end(from),
+                Condition::Above(_) | Condition::AtLeast(_) => range.raise_start(from),
+                Condition::Below(_) | Condition::AtMost(_) => range.lower_end(to),
                 Condition::Equal(_) | Condition::StartsWith(_) => {
                     range.raise_start(from);
                     range.lower_end(to);

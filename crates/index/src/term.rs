@@ -9,10 +9,10 @@ use gramme_base::{Codec, DecodeError};
 
 use crate::FieldType;
 
-/// The length to which a string is cut in a term, in bytes. The operands of a query must be shorter, so that the cut
-/// changes no comparison with them.
+/// The length to which a string is cut in a term, in bytes.
 pub const MAX_STRING_BYTES: usize = 256;
 
+pub(crate) const NULL_TAG: u8 = 0;
 const STRING_TAG: u8 = 1;
 const NUMBER_TAG: u8 = 2;
 const ESCAPED_ZERO: [u8; 2] = [0, 0xff];
@@ -23,6 +23,8 @@ const SIGN_BIT: u64 = 1 << 63;
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
 pub enum FieldValue {
+    /// A second field that is missing, is `null` or cannot be indexed. It precedes all other values.
+    Null,
     /// The first 256 bytes of a string, which need not be UTF-8.
     String(Vec<u8>),
     /// A number without a fraction, from `i64::MIN` to `u64::MAX`.
@@ -32,7 +34,7 @@ pub enum FieldValue {
 }
 
 /// The values of the indexed fields of one item. Terms of the same index are ordered like their values.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Term(Bytes);
 
 impl Term {
@@ -77,6 +79,7 @@ impl fmt::Display for Term {
 impl fmt::Display for FieldValue {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
+            Self::Null => f.write_str("null"),
             Self::String(bytes) => String::from_utf8_lossy(bytes).fmt(f),
             Self::Integer(integer) => integer.fmt(f),
             Self::Float(float) => write!(f, "{float:?}"),
@@ -126,6 +129,7 @@ fn encode_number(number: &serde_json::Number) -> Option<Vec<u8>> {
 /// Decodes the value at the start of `input`, and advances `input` past it.
 fn decode(input: &mut &[u8]) -> Option<FieldValue> {
     match *input.split_off_first()? {
+        NULL_TAG => Some(FieldValue::Null),
         STRING_TAG => decode_string(input),
         NUMBER_TAG => decode_number(input),
         _ => None,

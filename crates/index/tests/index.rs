@@ -22,6 +22,10 @@ fn index(bucket_type: &str, fields: &[&str]) -> Index {
     Index { name: IndexName::new(bucket_type, "b", "i").expect("a name"), id: 7, definition }
 }
 
+fn database_index(fields: &[&str]) -> Index {
+    Index { name: IndexName::new("redis", "0", "i").expect("a name"), ..index("redis", fields) }
+}
+
 fn key(index: &Index, name: &str) -> Key {
     index.name.key(name.as_bytes()).expect("a key")
 }
@@ -33,11 +37,12 @@ fn version(actor: u64, body: &[u8], expires_at_ms: Option<u64>) -> Object {
 }
 
 fn rows(index: &Index, name: &str, object: &Object) -> KeyRows {
-    stored_rows(&[&index.definition], &key(index, name), object).remove(0)
+    stored_rows(&[index], &key(index, name), object).remove(0)
 }
 
 fn terms(index: &Index, rows: &[Bytes]) -> Vec<String> {
-    rows.iter().map(|row| index.split_row(row).expect("a row").0.to_string()).collect()
+    let terms = rows.iter().map(|row| index.split_row(row).expect("a row").0);
+    terms.filter(|term| term.size() > 0).map(|term| term.to_string()).collect()
 }
 
 /// Returns the only row of a document whose field `a` has the JSON text `value`.
@@ -49,10 +54,15 @@ fn row(index: &Index, value: &str) -> Bytes {
 fn rows_match_golden() {
     let mut per_group = index("grouped", &["s", "n:number"]);
     per_group.definition.is_per_group = true;
-    let documents =
-        [r#"{"s":"a\u0000é","n":-0.5}"#, r#"{"s":true,"n":18446744073709551615}"#, r#"{"s":"","n":-0}"#];
+    let documents = [
+        r#"{"s":"a\u0000é","n":-0.5}"#,
+        r#"{"s":true,"n":18446744073709551615}"#,
+        r#"{"s":"","n":-0}"#,
+        r#"{"s":1}"#,
+        "not JSON",
+    ];
     let mut lines = String::new();
-    for (index, document) in [index("grouped", &["s", "n:number"]), per_group]
+    for (index, document) in [index("grouped", &["s", "n:number"]), per_group, database_index(&["s"])]
         .iter()
         .flat_map(|index| documents.map(|d| (index, d)))
     {
@@ -67,22 +77,32 @@ fn rows_match_golden() {
 fn documents_have_documented_terms() {
     let long = format!(r#"{{"a":"{}"}}"#, "x".repeat(300));
     let many = format!(r#"{{"a":{:?}}}"#, (0..101).collect::<Vec<_>>());
-    let cases: [(&[&str], &str, &[&str], bool); 15] = [
+    let cases: [(&[&str], &str, &[&str], bool); _] = [
         (&["a"], r#"{"a":"x","a":"y"}"#, &["y"], false),
         (&["a"], r#"{"\u0061":false}"#, &["false"], false),
         (&["a"], r#"{"a":null}"#, &[], false),
         (&["a"], r#"{"b":1e999}"#, &[], false),
-        (&["a"], r#"{"a":1}"#, &[], true),
-        (&["a"], r#"["a"]"#, &[], true),
+        (&["a"], r#"{"a":1}"#, &["1"], false),
+        (&["a"], r#"{"a":{}}"#, &[], true),
+        (&["a"], r#"{"a":"\ud800"}"#, &[], true),
+        (&["a"], r#" [{"a":"x"},[{"a":"y"}]]"#, &["x", "y"], false),
+        (&["a"], r#"{"a":[[[[[[[["x",["y"]]]]]]]]]}"#, &["x"], true),
+        (&["a.b"], r#"{"a":[{"b":"x"},3,null,{"b":["y",null]}]}"#, &["x", "y"], false),
+        (&["a.1"], r#"{"a":[["v","w"],"x",{"1":"y"}]}"#, &["x", "y"], false),
+        (&["a."], r#"{"a":{"":"x"}}"#, &["x"], false),
+        (&["a.0", "a.1"], r#"{"a":[1,2]}"#, &["1, 2"], false),
+        (&["a.b", "a.c"], r#"{"a":[{"b":1,"c":2},{"b":3},{"c":4}]}"#, &["1, 2", "3, null"], false),
+        (&["a"], r#""a""#, &[], true),
         (&["a"], r#"{"a":"x"} trailing"#, &[], true),
-        (&["a"], r#"{"a":["y",1,"x","y"]}"#, &["x", "y"], true),
+        (&["a"], r#"{"a":["y",1,"x","y"]}"#, &["1", "x", "y"], false),
         (&["a"], &long, &[&"x".repeat(256)], false),
-        (&["a.b:number"], r#"{"a":{"b":1.0},"a.b":2}"#, &["1"], false),
+        (&["a.b:number"], r#"{"a":{"b":1.0},"a.b":2}"#, &["1", "2"], false),
         (&["a:number"], r#"{"a":9007199254740993}"#, &["9007199254740993"], false),
-        (&["a:number"], r#"{"a":"1"}"#, &[], true),
+        (&["a:number"], r#"{"a":["1","x",true]}"#, &["1"], true),
         (&["a", "b:number"], r#"{"a":["x","y"],"b":2.5}"#, &["x, 2.5", "y, 2.5"], false),
-        (&["a", "b:number"], r#"{"a":"x"}"#, &[], true),
-        (&["a", "b:number"], r#"{"a":"x","b":[1]}"#, &[], true),
+        (&["a", "b:number"], r#"{"a":"x"}"#, &["x, null"], false),
+        (&["a", "b:number"], r#"{"a":"x","b":"y"}"#, &["x, null"], true),
+        (&["a", "b:number"], r#"{"a":"x","b":[1,2]}"#, &["x, 1", "x, 2"], false),
     ];
     for (fields, document, expected, is_skipped) in cases {
         let index = index("default", fields);
@@ -94,7 +114,43 @@ fn documents_have_documented_terms() {
         );
     }
     let found = rows(&index("default", &["a:number"]), "k", &version(1, many.as_bytes(), None));
-    assert_eq!((found.rows.len(), found.is_skipped), (100, true));
+    assert_eq!((found.rows.len(), found.is_skipped), (100 + 1, true));
+}
+
+/// Returns `true` if `query` finds a key with this document.
+fn finds(index: &Index, query: &Query, document: &str) -> bool {
+    let object = version(1, document.as_bytes(), None);
+    let key = key(index, "k");
+    let visible = object.clone().visible(ConflictResolution::for_key(&key, false), TimeBounds::exact(0));
+    let confirmed = index.visible_rows(&key, &visible.expect("no clock skew"), &query.conditions);
+    let range = index.range(query).expect("a valid query");
+    rows(index, "k", &object).rows.iter().any(|row| range.contains(row) && confirmed.contains(row))
+}
+
+fn query(index: &Index, conditions: &[Condition]) -> Query {
+    Query { conditions: conditions.to_vec(), ..Query::new(index.name.clone()) }
+}
+
+#[test]
+fn unusable_second_field_fails_only_its_own_conditions() {
+    let index = index("default", &["a", "b:number"]);
+    let conditions = [Condition::Equal("x".into()), Condition::Below("1".into())];
+    let skipped = Query { lists_skipped: true, ..query(&index, &[]) };
+    for (document, is_skipped) in [(r#"{"a":"x","b":null}"#, false), (r#"{"a":"x","b":{}}"#, true)] {
+        let found = [0, 1, 2].map(|count| finds(&index, &query(&index, &conditions[..count]), document));
+        assert_eq!(found, [true, true, false]);
+        assert_eq!(finds(&index, &skipped, document), is_skipped);
+    }
+}
+
+#[test]
+fn strict_key_of_database_has_its_own_row() {
+    let index = database_index(&["a"]);
+    for bucket_type in ["redis", "strict"] {
+        let key = Key::new(bucket_type, "0", "k").expect("a key");
+        let found = stored_rows(&[&index], &key, &version(1, br#"{"a":1}"#, None)).remove(0);
+        assert_eq!(index.split_row(&found.rows[0]).expect("a row").1, key);
+    }
 }
 
 #[test]
@@ -105,7 +161,7 @@ fn rows_of_one_value_are_bounded() {
         &"k".repeat(1_024),
         &version(1, document.to_string().as_bytes(), None),
     );
-    assert_eq!((found.rows.len(), found.is_skipped), (10, true));
+    assert_eq!((found.rows.len(), found.is_skipped), (10 + 1, true));
 }
 
 #[test]
@@ -290,19 +346,22 @@ proptest! {
     }
 
     #[test]
-    fn strings_are_ordered_by_bytes(start in "|x{253}", value in "[\0\x01aÿ]{0,6}", operand in "[\0\x01aÿ]{0,1}|[\0\x01a]{2}") {
-        let (index, value, operand) = (index("default", &["a"]), format!("{start}{value}"), format!("{start}{operand}"));
-        let row = row(&index, &serde_json::to_string(&value).expect("JSON"));
+    fn strings_are_compared_by_all_bytes(start in "|x{253,256}", value in "[\0\x01aÿ]{0,3}", operand in "[\0\x01aÿ]{0,3}") {
+        let index = index("default", &["a", "b"]);
+        let (value, operand) = (format!("{start}{value}"), format!("{start}{operand}"));
+        let document = serde_json::json!({ "a": value, "b": value }).to_string();
         let prefix = (Condition::StartsWith(operand.clone().into()), value.starts_with(&operand));
         for (condition, expected) in comparisons(&operand, value.cmp(&operand)).into_iter().chain([prefix]) {
-            prop_assert_eq!(matches(&index, condition, &row), expected);
+            let conditions = [Condition::Equal(value.clone().into()), condition];
+            prop_assert_eq!(finds(&index, &query(&index, &conditions[1..]), &document), expected);
+            prop_assert_eq!(finds(&index, &query(&index, &conditions), &document), expected);
         }
     }
 
     /// A replica that has all versions has a row for each term that it will ever show, even for a sum.
     #[test]
-    fn converged_replica_has_row_at_any_time(steps in steps(6), has_patches: bool) {
-        let (index, mut objects) = (index("redis", &["a"]), [(); 3].map(|()| Object::new()));
+    fn converged_replica_has_row_at_any_time(steps in steps(6), has_patches: bool, fields in 1..=2_usize) {
+        let (index, mut objects) = (index("redis", &["a", "b"][..fields]), [(); 3].map(|()| Object::new()));
         for (now, step) in (1..).zip(steps) {
             step.apply(&mut objects, now, has_patches);
             let mut merged = Object::new();
@@ -310,7 +369,7 @@ proptest! {
             let stored = rows(&index, "k", &merged).rows;
             for time in [0, now, now + 5, now + 10, now + 100].map(TimeBounds::exact) {
                 let visible = merged.clone().visible(ConflictResolution::CrdtMerge, time).expect("no clock skew");
-                for row in index.visible_rows(&key(&index, "k"), &visible) {
+                for row in index.visible_rows(&key(&index, "k"), &visible, &[]) {
                     prop_assert!(stored.contains(&row), "{row:?} is not in {stored:?}");
                 }
             }
@@ -328,7 +387,7 @@ proptest! {
                 let mut merged = one.clone();
                 merged.merge(other);
                 let visible = merged.visible(ConflictResolution::CrdtMerge, TimeBounds::exact(now)).expect("no clock skew");
-                for row in index.visible_rows(&key(&index, "k"), &visible) {
+                for row in index.visible_rows(&key(&index, "k"), &visible, &[]) {
                     prop_assert!(stored.contains(&row), "{row:?} is not in {stored:?}");
                 }
             }

@@ -7,6 +7,7 @@ use gramme_base::planted;
 
 use crate::crdt::element::{Element, ElementValue, Kind, assigned_string, field_value};
 use crate::crdt::layout::EncodedState;
+use crate::crdt::state::CrdtState;
 use crate::{Content, Object};
 
 impl Object {
@@ -53,6 +54,21 @@ impl Object {
             values.extend(self.merged_elements(Some(name)).iter().map(|elements| field_value(elements)));
         }
         values
+    }
+
+    /// Returns `true` if the versions merge to a hash that has the field `present` but not the field `absent`, before or after
+    /// the key's expiry.
+    #[must_use]
+    pub fn has_field_without(&self, present: &[u8], absent: &[u8]) -> bool {
+        let Some(mut state) = self.merged_crdt() else { return false };
+        let is_match = |state: &CrdtState| {
+            state.elements(Some(absent)).is_empty() && !state.elements(Some(present)).is_empty()
+        };
+        if is_match(&state) {
+            return true;
+        }
+        state.expire(u64::MAX);
+        is_match(&state)
     }
 
     /// Returns the merged elements of a field or of the key, before and after the key's expiry, unless there are none. A write

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use gramme_api::{ClientGet, GetResult};
-use gramme_index::Index;
+use gramme_index::{Condition, Index};
 use gramme_quorum::GetError;
 
 use crate::ids::RequestId;
@@ -22,7 +22,9 @@ pub struct IndexRow {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum IndexRead {
     /// Returns at most `limit` rows from one end of the range from `from` (inclusive) to `to` (exclusive).
-    Range { from: IndexRow, to: IndexRow, is_reversed: bool, limit: usize },
+    ///
+    /// After `timeout_ms`, the read may end early or fail.
+    Range { from: IndexRow, to: IndexRow, is_reversed: bool, limit: usize, timeout_ms: Option<u32> },
     /// Returns those of the given rows that do not exist.
     Missing(Vec<IndexRow>),
 }
@@ -41,6 +43,7 @@ pub struct Candidate {
     /// The ID of the query, which also identifies its shard.
     pub query: RequestId,
     pub index: Arc<Index>,
+    pub conditions: Arc<[Condition]>,
     pub row: Bytes,
     pub get: ClientGet,
 }

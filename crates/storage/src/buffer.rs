@@ -16,8 +16,9 @@ use gramme_log::raw::Position;
 use gramme_merkle::Leaf;
 use gramme_ring::PartitionId;
 
-use crate::batch::{BatchOp, RowKey, WriteBatch};
+use crate::batch::{BatchOp, Namespace, RowKey, WriteBatch};
 use crate::filter::Filters;
+use crate::index_gaps::IndexGaps;
 use crate::object_map::{BufferedRow, ObjectMap};
 
 /// The result of looking up a row in the object buffer. Only `Miss` requires an engine lookup.
@@ -84,6 +85,7 @@ pub(crate) struct Buffer {
     /// The sequence number of the last applied batch.
     pub(crate) sequence: u64,
     pub(crate) filters: Filters,
+    pub(crate) index_gaps: IndexGaps,
 }
 
 impl Buffer {
@@ -99,6 +101,9 @@ impl Buffer {
     fn apply_op(&mut self, op: BatchOp) {
         match op {
             BatchOp::PutObject { name, digest, value } => {
+                if name.namespace == Namespace::Index {
+                    self.index_gaps.on_insert(&name);
+                }
                 let hash = name.filter_hash();
                 let old = self.active.insert(name, BufferedRow::Data { digest, value });
                 // If this replaces a buffered value, the filters already contain the key.
@@ -106,7 +111,12 @@ impl Buffer {
                     self.filters.insert(hash);
                 }
             }
-            BatchOp::DeleteObject { name } => drop(self.active.insert(name, BufferedRow::Removed)),
+            BatchOp::DeleteObject { name } => {
+                if name.namespace == Namespace::Index {
+                    self.index_gaps.on_delete(&name);
+                }
+                self.active.insert(name, BufferedRow::Removed);
+            }
             BatchOp::Leaf { partition, number, leaf } => {
                 self.active.bytes += LEAF_OVERHEAD_BYTES;
                 if self.active.leaves.insert((partition, number), leaf).is_some() {

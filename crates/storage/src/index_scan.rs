@@ -2,17 +2,20 @@
 //!
 //! An index is ordered by term, so deleted rows are adjacent: all keys that have ever left a term precede or follow those that
 //! still have it. A scan that counted them toward its limit, as `scan.rs` does, would return thousands of empty pages. This
-//! scan skips them, and locks the buffer only for a short chunk at a time.
+//! scan skips them, and records them as gaps (`index_gaps.rs`). It reads one *chunk* at a time: a range without gaps that has
+//! so few buffered rows that the buffer is locked only briefly.
 //!
 //! The buffer is read before the engine. If a concurrent checkpoint moves a row, the row is seen twice and never missed.
 
 use std::cmp::Ordering;
 use std::ops::Bound;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 
 use crate::batch::{Namespace, RowKey};
 use crate::error::ReadError;
+use crate::index_gaps::{EmptyRange, MIN_GAP_COST, ScanId};
 use crate::object_map::BufferedRow;
 use crate::rows;
 use crate::scan::Page;
@@ -20,8 +23,8 @@ use crate::shared::Shared;
 
 /// The maximum number of rows that are copied from a memtable while the buffer is locked.
 const MAX_CHUNK_ROWS: usize = 1_024;
-/// The number of buffered rows at which a page ends, even if all of them are deleted.
-const MAX_BUFFERED_ROWS: usize = 100_000;
+/// The approximate time that a scan spends on one deleted row in the buffer.
+const BUFFERED_ROW_COST: Duration = Duration::from_nanos(400);
 /// The total size of the keys at which a page ends.
 const PAGE_BYTES: usize = 256 << 10;
 
@@ -39,82 +42,184 @@ impl IndexRange {
         if self.is_reversed { other.cmp(one) } else { one.cmp(other) }
     }
 
-    /// Splits the range into the part up to and including `row` in scan order, and the part after it.
-    fn split_after(&self, row: &RowKey) -> (Self, Self) {
-        let boundary = match self.is_reversed {
-            true => row.clone(),
-            false => RowKey { key: [&row.key[..], &[0]].concat().into(), ..row.clone() },
-        };
-        let (lower, upper) =
-            (Self { to: boundary.clone(), ..self.clone() }, Self { from: boundary, ..self.clone() });
-        if self.is_reversed { (upper, lower) } else { (lower, upper) }
+    /// Returns the part of the range that precedes `row` in scan order.
+    pub(crate) fn before(&self, row: &RowKey) -> Self {
+        match self.is_reversed {
+            true => Self { from: successor(row), ..self.clone() },
+            false => Self { to: row.clone(), ..self.clone() },
+        }
     }
+
+    /// Returns the part of the range up to and including `row` in scan order.
+    fn through(&self, row: &RowKey) -> Self {
+        match self.is_reversed {
+            true => Self { from: row.clone(), ..self.clone() },
+            false => Self { to: successor(row), ..self.clone() },
+        }
+    }
+
+    /// Returns the part of the range that follows `part` in scan order.
+    pub(crate) fn after(&self, part: &Self) -> Self {
+        match self.is_reversed {
+            true => Self { to: part.from.clone(), ..self.clone() },
+            false => Self { from: part.to.clone(), ..self.clone() },
+        }
+    }
+}
+
+/// Returns the least key that is greater than `row`.
+pub(crate) fn successor(row: &RowKey) -> RowKey {
+    RowKey { key: [&row.key[..], &[0]].concat().into(), ..*row }
 }
 
 /// Reads at most `limit` rows of `range`. Their values are empty.
-pub(crate) fn page(shared: &Shared, range: &IndexRange, limit: usize) -> Result<Page, ReadError> {
+pub(crate) fn page(
+    shared: &Shared,
+    range: &IndexRange,
+    limit: usize,
+    deadline: Option<Instant>,
+) -> Result<Page, ReadError> {
     debug_assert!([&range.from, &range.to].iter().all(|name| name.namespace == Namespace::Index));
-    if range.from >= range.to {
-        return Ok(Page::default());
-    }
-    let limit = limit.clamp(1, MAX_BUFFERED_ROWS);
-    let (buffered, is_complete) = read_buffer(shared, range, limit);
-    let mut next = buffered.last().filter(|_| !is_complete).map(|(name, _)| name.clone());
-    let covered = next.as_ref().map_or_else(|| range.clone(), |last| range.split_after(last).0);
-
-    let is_buffered =
-        |name: &RowKey| buffered.binary_search_by(|(other, _)| range.order(other, name)).is_ok();
-    let (mut names, mut checked) = (Vec::new(), Ok(()));
-    let mut visit = |key: &[u8], header: Bytes| {
-        checked = rows::read_header(key, &header).map(drop);
-        names.extend(RowKey::from_engine_key_in(Namespace::Index, key).filter(|name| !is_buffered(name)));
-        checked.is_ok() && names.len() <= limit
-    };
-    let (from, to) = (covered.from.engine_key(), covered.to.engine_key());
-    match range.is_reversed {
-        true => shared.engine().range_rev(&from, &to, &mut visit)?,
-        false => shared.engine().range(&from, Some(&to), &mut visit)?,
-    }
-    checked?;
-
-    names.extend(buffered.into_iter().filter(|(_, row)| is_live(row)).map(|(name, _)| name));
-    names.sort_by(|one, other| range.order(one, other));
-    let (mut rows, mut bytes) = (Vec::<(RowKey, Bytes)>::new(), 0);
-    for name in names {
-        if rows.len() == limit || bytes >= PAGE_BYTES {
-            next = rows.last().map(|(last, _)| last.clone());
-            break;
-        }
-        bytes += name.key.len();
-        rows.push((name, Bytes::new()));
-    }
-    Ok(Page { rows, next })
-}
-
-/// Returns the buffered rows at the start of `range` in scan order, including deleted ones, until more than `limit` exist. Also
-/// returns whether these are all buffered rows of the range.
-fn read_buffer(shared: &Shared, range: &IndexRange, limit: usize) -> (Vec<(RowKey, BufferedRow)>, bool) {
-    let (mut rows, mut live, mut rest) = (Vec::new(), 0, range.clone());
+    let limit = limit.max(1);
+    let mut page = Page::default();
+    let mut bytes = 0;
+    let mut rest = range.clone();
+    // One further row shows whether the page is the last.
     let mut chunk_rows = MAX_CHUNK_ROWS.min(limit + 1);
-    while live <= limit && rows.len() < MAX_BUFFERED_ROWS {
-        let names = (Bound::Included(&rest.from), Bound::Excluded(&rest.to));
-        let mut chunk = shared.buffer().objects_in_range(names, range.is_reversed, chunk_rows);
-        // The sort is stable, so deduplication keeps the newest row for each key.
-        chunk.sort_by(|(one, _), (other, _)| range.order(one, other));
-        chunk.dedup_by(|(one, _), (other, _)| one == other);
-        chunk.truncate(chunk_rows);
-        live += chunk.iter().filter(|(_, row)| is_live(row)).count();
-        let remaining = chunk.get(chunk_rows - 1).map(|(last, _)| rest.split_after(last).1);
-        rows.append(&mut chunk);
-        match remaining {
-            Some(remaining) if remaining.from < remaining.to => rest = remaining,
-            _ => return (rows, true),
+    while let Some(mut chunk) = Chunk::start(shared, &rest, chunk_rows) {
+        for name in chunk.read(limit + 1 - page.rows.len())? {
+            if page.rows.len() == limit || bytes >= PAGE_BYTES {
+                page.next = page.rows.last().map(|(last, _)| last.clone());
+                return Ok(page);
+            }
+            bytes += name.key.len();
+            page.rows.push((name, Bytes::new()));
         }
+        if deadline.is_some_and(|deadline| deadline <= Instant::now()) {
+            let found = page.rows.last().map(|(name, _)| name);
+            let buffered = chunk.buffered.last().map(|(name, _)| name);
+            page.next =
+                found.into_iter().chain(buffered).max_by(|one, other| range.order(one, other)).cloned();
+            if page.next.is_some() {
+                break;
+            }
+        }
+        rest = rest.after(&chunk.range);
         chunk_rows = MAX_CHUNK_ROWS.min(2 * chunk_rows);
     }
-    (rows, false)
+    Ok(page)
 }
 
-const fn is_live(row: &BufferedRow) -> bool {
-    matches!(row, BufferedRow::Data { .. })
+/// The scan of one chunk. Dropping it records the gaps that it has found.
+struct Chunk<'a> {
+    shared: &'a Shared,
+    id: ScanId,
+    range: IndexRange,
+    /// All buffered rows of the range in scan order, including deleted ones.
+    buffered: Vec<(RowKey, BufferedRow)>,
+    empty: Vec<EmptyRange>,
+}
+
+/// The first rows of a chunk that only the engine has.
+struct StoredRows {
+    names: Vec<RowKey>,
+    /// The time that the engine took to reach each row, and then the end.
+    costs: Vec<Duration>,
+}
+
+impl<'a> Chunk<'a> {
+    /// Starts the first chunk of `range`, with at most `max_buffered` buffered rows. Returns `None` if no row can exist.
+    fn start(shared: &'a Shared, range: &IndexRange, max_buffered: usize) -> Option<Self> {
+        let mut buffer = shared.buffer();
+        let mut range = buffer.index_gaps.first_unknown(range)?;
+        let names = (Bound::Included(&range.from), Bound::Excluded(&range.to));
+        let mut buffered = buffer.objects_in_range(names, range.is_reversed, max_buffered);
+        let id = buffer.index_gaps.start_scan(range.clone());
+        drop(buffer);
+        // The sort is stable, so deduplication keeps the newest row for each key.
+        buffered.sort_by(|(one, _), (other, _)| range.order(one, other));
+        buffered.dedup_by(|(one, _), (other, _)| one == other);
+        buffered.truncate(max_buffered);
+        if let Some((last, _)) = buffered.get(max_buffered - 1) {
+            range = range.through(last);
+        }
+        Some(Self { shared, id, range, buffered, empty: Vec::new() })
+    }
+
+    /// Returns the first rows of the chunk in scan order: all of them, or at least `wanted`.
+    fn read(&mut self, wanted: usize) -> Result<Vec<RowKey>, ReadError> {
+        let stored = self.read_engine(wanted)?;
+        if let Some(last) = stored.names.get(wanted - 1) {
+            self.range = self.range.through(last);
+            self.buffered.retain(|(name, _)| self.range.order(name, last).is_lt());
+        }
+        let mut names = stored.names.clone();
+        for (name, row) in &self.buffered {
+            if matches!(row, BufferedRow::Data { .. }) {
+                names.push(name.clone());
+            }
+        }
+        names.sort_by(|one, other| self.range.order(one, other));
+        self.empty = self.empty_ranges(&names, &stored);
+        Ok(names)
+    }
+
+    fn read_engine(&self, limit: usize) -> Result<StoredRows, ReadError> {
+        let mut stored = StoredRows { names: Vec::new(), costs: Vec::new() };
+        let mut checked = Ok(());
+        let mut found_at = Instant::now();
+        let mut visit = |key: &[u8], header: Bytes| {
+            checked = rows::read_header(key, &header).map(drop);
+            if let Some(name) = RowKey::from_engine_key_in(Namespace::Index, key)
+                && self.buffered.binary_search_by(|(other, _)| self.range.order(other, &name)).is_err()
+            {
+                let now = Instant::now();
+                stored.names.push(name);
+                stored.costs.push(now - found_at);
+                found_at = now;
+            }
+            checked.is_ok() && stored.names.len() < limit
+        };
+        let (from, to) = (self.range.from.engine_key(), self.range.to.engine_key());
+        match self.range.is_reversed {
+            true => self.shared.engine().range_rev(&from, &to, &mut visit)?,
+            false => self.shared.engine().range(&from, Some(&to), &mut visit)?,
+        }
+        checked?;
+        stored.costs.push(found_at.elapsed());
+        Ok(stored)
+    }
+
+    /// Returns the expensive ranges between `names`, which are all rows of the chunk. Also returns the ranges at both ends,
+    /// which may extend a gap.
+    fn empty_ranges(&self, names: &[RowKey], stored: &StoredRows) -> Vec<EmptyRange> {
+        let mut ranges = Vec::new();
+        let mut previous = None;
+        let mut passed = 0;
+        for next in names.iter().map(Some).chain([None]) {
+            let is_before = |name: &RowKey| next.is_none_or(|next| self.range.order(name, next).is_lt());
+            let buffered = self.buffered[passed..].partition_point(|(name, _)| is_before(name));
+            let cost =
+                stored.costs[stored.names.partition_point(is_before)] + BUFFERED_ROW_COST * buffered as u32;
+            if cost >= MIN_GAP_COST || previous.is_none() || next.is_none() {
+                let mut range = self.range.clone();
+                if let Some(previous) = previous {
+                    range = range.after(&range.through(previous));
+                }
+                if let Some(next) = next {
+                    range = range.before(next);
+                }
+                ranges.push(EmptyRange { rows: range.from..range.to, cost });
+            }
+            previous = next;
+            passed += buffered;
+        }
+        ranges
+    }
+}
+
+impl Drop for Chunk<'_> {
+    fn drop(&mut self) {
+        self.shared.buffer().index_gaps.finish_scan(self.id, std::mem::take(&mut self.empty));
+    }
 }

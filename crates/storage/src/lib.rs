@@ -15,6 +15,7 @@ mod filter;
 #[cfg(any(test, fuzzing))]
 #[doc(hidden)]
 pub mod fuzz;
+mod index_gaps;
 mod index_scan;
 mod manifest;
 mod object_map;

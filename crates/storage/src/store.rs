@@ -389,13 +389,18 @@ impl Store {
     }
 
     /// Reads at most `limit` index rows of `range`, as of the last committed batch. Deleted rows do not count toward the
-    /// limit. May block on disk I/O.
+    /// limit. May block on disk I/O. The page ends early once `deadline` has passed, but a call to the engine is not interrupted.
     ///
     /// # Errors
     ///
     /// Returns [`ReadError`] if a read fails. No rows are returned in that case.
-    pub fn scan_index(&self, range: &IndexRange, limit: usize) -> Result<Page, ReadError> {
-        self.read_with_retry(|| index_scan::page(&self.shared, range, limit))
+    pub fn scan_index(
+        &self,
+        range: &IndexRange,
+        limit: usize,
+        deadline: Option<Instant>,
+    ) -> Result<Page, ReadError> {
+        self.read_with_retry(|| index_scan::page(&self.shared, range, limit, deadline))
     }
 
     /// Runs a read and retries it once on corruption. Marks the store as corrupt if the retry also finds

@@ -3,6 +3,7 @@
 mod common;
 
 use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use common::TestStore;
@@ -10,6 +11,7 @@ use gramme_merkle::Digest;
 use gramme_storage::{BatchOp, EngineKind, IndexRange, Namespace, Range, RowKey};
 use rand::rngs::ChaCha8Rng;
 use rand::{RngExt, SeedableRng};
+use rustix::time::{ClockId, clock_gettime};
 
 fn row(build: u64, number: u32) -> RowKey {
     RowKey { namespace: Namespace::Index, hash: build, key: Bytes::copy_from_slice(&number.to_be_bytes()) }
@@ -23,7 +25,7 @@ fn put(name: RowKey) -> BatchOp {
 fn scan(fixture: &TestStore, mut range: IndexRange, limit: usize) -> (Vec<RowKey>, usize) {
     let mut rows = Vec::new();
     for pages in 1.. {
-        let page = fixture.store().scan_index(&range, limit).expect("a page");
+        let page = fixture.store().scan_index(&range, limit, None).expect("a page");
         assert!(page.rows.len() <= limit);
         rows.extend(page.rows.into_iter().map(|(name, _)| name));
         match page.next {
@@ -74,6 +76,48 @@ fn scans_match_model_across_checkpoints_and_restarts() {
         }
         fixture.check();
     }
+}
+
+fn delete(name: RowKey) -> BatchOp {
+    BatchOp::DeleteObject { name }
+}
+
+/// Returns the least CPU time of several scans of a build, each of which must find one row.
+fn repeated_scan_cost(fixture: &TestStore, build: u64, is_reversed: bool) -> Duration {
+    let cpu_time = || Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).expect("a positive time");
+    let range = IndexRange { from: row(build, 0), to: row(build, u32::MAX), is_reversed };
+    let measure = |_| {
+        let before = cpu_time();
+        assert_eq!(scan(fixture, range.clone(), 1).0.len(), 1);
+        cpu_time() - before
+    };
+    (0..30).map(measure).min().expect("a scan")
+}
+
+#[test]
+fn deleted_rows_are_paid_for_once() {
+    for (is_in_engine, is_reversed) in [(false, false), (false, true), (true, false), (true, true)] {
+        let fixture = TestStore::new(EngineKind::Fjall);
+        let names = || (0..20_000).map(|number| row(1, number));
+        fixture.commit(names().chain([row(2, 7)]).map(put).collect(), true);
+        fixture.store().checkpoint();
+        fixture.commit(names().filter(|name| *name != row(1, 10_000)).map(delete).collect(), true);
+        if is_in_engine {
+            fixture.store().checkpoint();
+        }
+        let [vacated, unused] = [1, 2].map(|build| repeated_scan_cost(&fixture, build, is_reversed));
+        assert!(vacated <= 5 * unused, "{vacated:?} instead of {unused:?}");
+    }
+}
+
+#[test]
+fn page_ends_at_deadline() {
+    let fixture = TestStore::new(EngineKind::Fjall);
+    fixture.commit((0..100).map(|number| delete(row(1, number))).chain([put(row(1, 100))]).collect(), true);
+    let range = IndexRange { from: row(1, 0), to: row(2, 0), is_reversed: false };
+    let page = fixture.store().scan_index(&range, 5, Some(Instant::now())).expect("a page");
+    assert_eq!((page.rows.len(), page.next), (0, Some(row(1, 5))));
+    assert_eq!(scan(&fixture, range, 5).0, [row(1, 100)]);
 }
 
 /// A node starts no build after a change of engine, because the store reports no loss.

@@ -701,7 +701,14 @@ fn index_scans() -> [PeerMessage; 2] {
     let (layout, range) = (LayoutId::new(1, 2), RowRange { from: "a".into(), to: "b".into() });
     let (status, rows, through) = (ReplicaStatus::IndexBuilding, vec!["a".into()], Some("b".into()));
     [
-        PeerMessage::ScanIndex(ScanIndex { layout, index: 3, range, is_reversed: true, limit: 4 }),
+        PeerMessage::ScanIndex(ScanIndex {
+            layout,
+            index: 3,
+            range,
+            is_reversed: true,
+            limit: 4,
+            timeout_ms: 5,
+        }),
         PeerMessage::ScanIndexReply(ScanIndexReply { status, layout, rows, through }),
     ]
 }

@@ -13,8 +13,19 @@ const NOTES_BYTES: usize = 370;
 pub(super) const MAX_TOTAL: i32 = 1_000;
 /// The share of the fields of an irregular document that are replaced by one of [`IRREGULAR_VALUES`].
 const IRREGULAR_SHARE: f64 = 0.02;
-const IRREGULAR_VALUES: [&str; 8] = ["", "null", "true", "false", "17", r#""17""#, r#""""#, r#"{"a":"b"}"#];
-const IRREGULAR_TAGS: &str = r#"["tag1",7,true,"true",null,["tag2"],"tag1"]"#;
+const IRREGULAR_VALUES: [&str; 9] = [
+    "",
+    "null",
+    "true",
+    "false",
+    "17",
+    r#""17""#,
+    r#""""#,
+    r#"{"a":"b"}"#,
+    r#"["tag1",7,[true,"true",null,"8"],"tag1"]"#,
+];
+/// The length to which a string is cut in a term.
+pub(super) const TERM_BYTES: usize = 256;
 
 pub(super) struct Index {
     pub(super) name: &'static str,
@@ -39,9 +50,9 @@ const TOTAL: Field =
 const SCORE: Field = Field { path: "score", column: "score", is_number: true, sample: |from| from.score };
 const TAG: Field = Field { path: "tags", column: "tag", is_number: false, sample: |_| tag(&mut rand::rng()) };
 
-pub(super) const BY_EMAIL: Index = Index { name: "by-email", fields: &[EMAIL], table: "documents" };
-pub(super) const BY_STATUS: Index = Index { name: "by-status", fields: &[STATUS, TOTAL], table: "documents" };
-pub(super) const BY_SCORE: Index = Index { name: "by-score", fields: &[SCORE], table: "documents" };
+pub(super) const BY_EMAIL: Index = Index { name: "by-email", fields: &[EMAIL], table: "emails" };
+pub(super) const BY_STATUS: Index = Index { name: "by-status", fields: &[STATUS, TOTAL], table: "statuses" };
+pub(super) const BY_SCORE: Index = Index { name: "by-score", fields: &[SCORE], table: "scores" };
 const BY_TAG: Index = Index { name: "by-tag", fields: &[TAG], table: "tags" };
 pub(super) static INDEXES: [Index; 4] = [BY_EMAIL, BY_TAG, BY_STATUS, BY_SCORE];
 
@@ -50,6 +61,8 @@ pub(super) struct Document {
     pub(super) email: String,
     pub(super) status: String,
     pub(super) total: String,
+    /// The total of a second price. If there is one, `price` is an array of objects.
+    pub(super) second_total: Option<String>,
     pub(super) score: String,
     pub(super) tags: String,
     /// A field that is not indexed.
@@ -62,17 +75,20 @@ impl Document {
         Self::generate(number, version, &mut seeded(number, version))
     }
 
-    /// Generates a document like [`Self::new`], except that a field may be missing or have another type.
+    /// Generates a document like [`Self::new`], except that a field may be missing, have another type, be a long
+    /// string, or be in an array of objects.
     pub(super) fn irregular(number: usize, version: u32) -> Self {
         let rng = &mut seeded(number, version);
         let mut document = Self::generate(number, version, rng);
-        let Self { email, status, total, score, tags, .. } = &mut document;
+        let Self { email, status, total, second_total, score, tags, .. } = &mut document;
         if rng.random_bool(IRREGULAR_SHARE) {
-            *tags = IRREGULAR_TAGS.to_owned();
+            *second_total = Some(pick(rng, &IRREGULAR_VALUES).to_owned());
         }
         for field in [email, status, total, score, tags] {
             if rng.random_bool(IRREGULAR_SHARE) {
                 *field = pick(rng, &IRREGULAR_VALUES).to_owned();
+            } else if rng.random_bool(IRREGULAR_SHARE / 10.0) {
+                *field = format!(r#""{}""#, long_string(rng));
             }
         }
         document
@@ -85,6 +101,7 @@ impl Document {
             email: format!(r#""{name}{number}+{version}@example.com""#),
             status: format!(r#""{}""#, pick(rng, &["open", "opened", "paid", "pending", "shipped"])),
             total: (f64::from(rng.random_range(0..4 * MAX_TOTAL)) / 4.0).to_string(),
+            second_total: None,
             score: score(rng),
             tags: format!("[{}]", tags.join(",")),
             notes: notes(number),
@@ -92,8 +109,11 @@ impl Document {
     }
 
     pub(super) fn to_json(&self) -> String {
-        let Self { email, status, total, score, tags, notes } = self;
-        let price = object(&[("total", total)]);
+        let Self { email, status, total, second_total, score, tags, notes } = self;
+        let mut price = object(&[("total", total)]);
+        if let Some(total) = second_total {
+            price = format!("[{price},{}]", object(&[("total", total)]));
+        }
         object(&[
             ("email", email),
             ("status", status),
@@ -108,6 +128,11 @@ impl Document {
 /// Returns a JSON string that is the same for every call with `number` in this process.
 pub(super) fn notes(number: usize) -> String {
     format!(r#""{}""#, &dataset::value(number)[..NOTES_BYTES])
+}
+
+/// Returns one of a few strings that differ shortly before or after the end of their terms.
+pub(super) fn long_string(rng: &mut impl Rng) -> String {
+    format!("{}{}", "p".repeat(TERM_BYTES - 2 + rng.random_range(0..4)), pick(rng, &["", "a", "ab", "z"]))
 }
 
 pub(super) fn pick(rng: &mut impl Rng, choices: &[&'static str]) -> &'static str {

@@ -1,6 +1,6 @@
 //! Random index queries, as URLs and as SQL.
 
-use super::documents::{Document, Field, INDEXES, Index, pick};
+use super::documents::{Document, Field, INDEXES, Index, TERM_BYTES, long_string, pick};
 use super::{DATABASE, index_path};
 
 /// The last digits of the keys that no writer changes.
@@ -39,6 +39,9 @@ impl Query {
         let rng = &mut rand::rng();
         let index = &INDEXES[rand::random_range(0..INDEXES.len())];
         let condition = |parameter: &'static str, field: &'static Field| {
+            if !field.is_number && rand::random_bool(0.15) {
+                return Condition { parameter, field, operand: long_string(&mut rand::rng()) };
+            }
             let value = (field.sample)(Document::new(rand::random_range(0..documents), 0));
             let length = if parameter == "starts_with" { rand::random_range(1..10) } else { usize::MAX };
             Condition { parameter, field, operand: value.trim_matches('"').chars().take(length).collect() }
@@ -58,7 +61,9 @@ impl Query {
     /// Ends the range at the term of `item`. In a large index, a random bound is rarely reached within `max_items`.
     pub(super) fn end_at(&mut self, item: &str) {
         let position = self.conditions.iter().filter(|condition| condition.parameter == "eq").count();
-        if let Some((field, operand)) = self.index.fields.iter().zip(item.split('|')).nth(position) {
+        if let Some((field, operand)) = self.index.fields.iter().zip(item.split('|')).nth(position)
+            && operand != "null"
+        {
             let parameters = if self.is_reversed { ["gt", "gte"] } else { ["lt", "lte"] };
             let parameter = pick(&mut rand::rng(), &parameters);
             self.conditions.push(Condition { parameter, field, operand: operand.to_owned() });
@@ -85,16 +90,22 @@ impl Query {
 
     /// Returns a statement that selects the fields and the key of each item.
     pub(super) fn to_sql(&self) -> String {
-        let columns: Vec<&str> = self.index.fields.iter().map(|field| field.column).chain(["key"]).collect();
-        let mut filters: Vec<String> = columns.iter().map(|column| format!("{column} IS NOT NULL")).collect();
+        let columns: Vec<String> =
+            self.index.fields.iter().map(term_column).chain(["key".to_owned()]).collect();
+        let mut filters = vec!["TRUE".to_owned()];
         filters.extend(self.conditions.iter().map(Condition::to_sql));
         filters.extend((self.keys == Keys::Even).then(|| format!("key GLOB '*[{EVEN_DIGITS}]'")));
         let direction = if self.is_reversed { "DESC" } else { "ASC" };
         let order: Vec<String> = columns.iter().map(|column| format!("{column} {direction}")).collect();
         let limit = self.max_items.map(|items| format!(" LIMIT {items}")).unwrap_or_default();
         let (columns, filters, order) = (columns.join(", "), filters.join(" AND "), order.join(", "));
-        format!("SELECT {columns} FROM {} WHERE {filters} ORDER BY {order}{limit}", self.index.table)
+        format!("SELECT DISTINCT {columns} FROM {} WHERE {filters} ORDER BY {order}{limit}", self.index.table)
     }
+}
+
+/// Returns the expression by which a field is ordered and printed. Conditions apply to the whole column.
+fn term_column(Field { column, is_number, .. }: &Field) -> String {
+    if *is_number { (*column).to_owned() } else { format!("substr({column}, 1, {TERM_BYTES})") }
 }
 
 impl Condition {

@@ -1,19 +1,10 @@
-/* SQLite extracts the terms itself, so the comparison shares no logic with Gramme. NUMERIC stores 5.0 as 5. */
-CREATE TABLE documents (
-    key TEXT PRIMARY KEY,
-    body TEXT,
-    email TEXT AS (CASE json_type(body, '$.email')
-        WHEN 'text' THEN json_extract(body, '$.email') WHEN 'true' THEN 'true' WHEN 'false' THEN 'false' END) STORED,
-    status TEXT AS (CASE json_type(body, '$.status')
-        WHEN 'text' THEN json_extract(body, '$.status') WHEN 'true' THEN 'true' WHEN 'false' THEN 'false' END) STORED,
-    total NUMERIC AS (CASE WHEN json_type(body, '$.price.total') IN ('integer', 'real')
-        THEN json_extract(body, '$.price.total') END) STORED,
-    score NUMERIC AS (CASE WHEN json_type(body, '$.score') IN ('integer', 'real')
-        THEN json_extract(body, '$.score') END) STORED
-);
-CREATE INDEX by_email ON documents (email, key);
-CREATE INDEX by_status ON documents (status, total, key);
-CREATE INDEX by_score ON documents (score, key);
-
-/* An index in SQLite has one entry per row, so the elements of arrays need their own table. */
-CREATE TABLE tags (tag TEXT, key TEXT, PRIMARY KEY (tag, key)) WITHOUT ROWID;
+/* SQLite extracts the terms itself, so the comparison shares no logic with Gramme. Each index is a table with one row per
+   value, because a path can lead through arrays. NUMERIC stores 5.0 as 5. */
+CREATE TABLE emails (email TEXT, key TEXT);
+CREATE TABLE tags (tag TEXT, key TEXT);
+CREATE TABLE scores (score NUMERIC, key TEXT);
+CREATE TABLE statuses (status TEXT, total NUMERIC, key TEXT);
+CREATE INDEX by_email ON emails (substr(email, 1, 256), key);
+CREATE INDEX by_tag ON tags (substr(tag, 1, 256), key);
+CREATE INDEX by_score ON scores (score, key);
+CREATE INDEX by_status ON statuses (substr(status, 1, 256), total, key);

@@ -52,7 +52,7 @@ impl Sqlite {
 
     /// Returns the rows of a query, with `|` between the columns.
     pub(super) fn select(&self, sql: &str) -> anyhow::Result<Vec<String>> {
-        Ok(self.run(&[sql])?.lines().map(str::to_owned).collect())
+        Ok(self.run(&[".nullvalue null", sql])?.lines().map(str::to_owned).collect())
     }
 
     fn run(&self, commands: &[&str]) -> anyhow::Result<String> {

@@ -34,6 +34,7 @@ Examples:
     /// List the indexes with their definitions and states
     ///
     /// SKIPPED estimates the number of values that are not JSON, or whose field has another type or too many elements.
+    /// The option --skipped of a query lists their keys.
     ///
     /// Needs the role read.
     List(ListIndexesArgs),
@@ -130,6 +131,9 @@ pub(crate) struct QueryIndexArgs {
     /// The key group to query. Required if the index was created with --per-group
     #[arg(long, allow_hyphen_values = true)]
     pub(crate) group: Option<String>,
+    /// Print the keys that are not indexed completely, and that other queries can therefore miss
+    #[arg(long, conflicts_with_all = ["eq", "gt", "gte", "lt", "lte", "starts_with", "group"])]
+    pub(crate) skipped: bool,
     /// Print the items in descending order
     #[arg(long)]
     pub(crate) reverse: bool,

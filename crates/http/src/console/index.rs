@@ -145,7 +145,7 @@ async fn read(handle: &Handle, search: &IndexSearch) -> Result<IndexResult, Http
 fn items(search: &IndexSearch, found: &IndexResult) -> Markup {
     let field = |value: FieldValue| match value {
         FieldValue::String(bytes) => text::name(&bytes),
-        number => html! { (number.to_string()) },
+        other => html! { (other.to_string()) },
     };
     let rows = html! {
         @for item in &found.items { tr {

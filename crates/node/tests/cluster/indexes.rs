@@ -118,6 +118,38 @@ fn query_hashes_and_groups(cluster: &TestCluster) -> anyhow::Result<()> {
     Ok(())
 }
 
+#[test]
+fn irregular_documents_and_strict_keys_are_found_or_named() -> anyhow::Result<()> {
+    supervise!();
+    let cluster = TestCluster::start(1)?;
+    let mut redis = RawClient::connect(cluster.redis(0))?;
+    redis.expect("HSET s:hidden id 7", ":1|")?;
+    run(&cluster, "props 0 strict_keys=s:*")?;
+    redis.expect("HSET a id 7 rank 1\nHSET s:before id 7\nHSET wrong id 7 rank x", ":2|:1|:2|")?;
+    let create = cluster
+        .command(&["index", "create", "0", "by-id", "--field", "id", "--field", "rank:number"])
+        .output()?;
+    let warning = String::from_utf8(create.stderr)?;
+    ensure!(warning.contains("such as 'wrong'"), "{warning}");
+    let advice =
+        warning.split('`').find_map(|part| part.strip_prefix("gramme index")).context("no advice")?;
+    ensure!(run(&cluster, &format!("index{advice}"))? == "wrong\n");
+
+    redis.expect("HSET s:after id 7 rank 2\nHDEL wrong rank", ":2|:1|")?;
+    ensure!(run(&cluster, "index query 0 by-id --skipped")?.is_empty());
+    let printed = run(&cluster, "index query 0 by-id --eq 7")?;
+    ensure!(printed == "7\tnull\ts:before\n7\tnull\twrong\n7\t1\ta\n7\t2\ts:after\n", "{printed}");
+
+    let long = "x".repeat(300);
+    for key in ["1", "2"] {
+        run(&cluster, &format!(r#"put 0/{key} [{{"id":"{long}{key}"}}]"#))?;
+    }
+    let keys =
+        all_keys(&[cluster.http(0)], &format!("/types/redis/buckets/0/indexes/by-id/keys?eq={long}2"))?;
+    ensure!(keys == ["2"], "{keys:?}");
+    Ok(())
+}
+
 fn reject_invalid_requests(cluster: &TestCluster) -> anyhow::Result<()> {
     let per_group = "/types/grouped/buckets/orders/indexes/by-total/keys";
     for (method, path, body, status, code) in [

@@ -432,7 +432,7 @@ impl Harness {
                 rows.retain(|row| !self.index_rows.contains(row));
                 IndexPage { rows, through: None }
             }
-            IndexRead::Range { from, to, is_reversed, limit } => {
+            IndexRead::Range { from, to, is_reversed, limit, .. } => {
                 let mut rows: Vec<_> = self.index_rows.range(from..to).cloned().collect();
                 if is_reversed {
                     rows.reverse();

@@ -101,6 +101,7 @@ impl Harness {
             range,
             is_reversed: false,
             limit: 1_000,
+            timeout_ms: 5_000,
         };
         self.step(Input::Message { from: B, id: RequestId(5), message: PeerMessage::ScanIndex(scan) });
     }

@@ -6,12 +6,13 @@
 //! several point reads at once. Reads that wait for the disk must run in parallel instead, so the size of a batch
 //! depends on how fast the latest reads were.
 //!
-//! Secondary indexes have their own threads. The engine skips deleted rows without a limit until it has compacted them, so
-//! the scan of a term that millions of keys have left can take seconds, and must not delay the reads of keys.
+//! Secondary indexes have their own threads. The first scan of a term that millions of keys have left can take seconds, and
+//! must delay neither the reads of keys nor other indexes. The indexes therefore take turns, and none may use all threads.
 
+use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::mpsc::{self, Receiver, Sender};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
@@ -27,7 +28,8 @@ use super::disk::{index_row_key, row_key, storage_namespace};
 /// The number of disk reader threads. With several threads, one slow read does not delay other reads.
 const READER_THREADS: usize = 4;
 /// The number of further threads that read secondary indexes.
-const INDEX_READER_THREADS: usize = 2;
+const INDEX_READER_THREADS: usize = 4;
+const MAX_THREADS_PER_INDEX: usize = 2;
 /// The maximum number of point reads in one batch.
 const MAX_BATCH_READS: usize = 16;
 /// The time from which a point read is assumed to have waited for the disk.
@@ -40,7 +42,7 @@ const FAST_READS_PER_STEP: usize = 4;
 pub(super) enum ReadJob {
     Load { load: u64, hashed_key: HashedKey },
     Scan { scan: u64, rows: ScanRange, after: Option<HashedKey>, limit: usize },
-    Index { read: u64, rows: IndexRead },
+    Index { read: u64, rows: IndexRead, submitted_at: Instant },
 }
 
 /// Reads that one reader thread executes in order.
@@ -54,7 +56,90 @@ struct ReadBatch {
 #[derive(Clone, Debug)]
 struct Queues {
     keys: Sender<ReadBatch>,
-    indexes: Sender<ReadBatch>,
+    indexes: Arc<IndexQueue>,
+}
+
+/// A queue in which the builds of indexes take turns.
+#[derive(Debug, Default)]
+struct IndexQueue {
+    state: Mutex<Turns<ReadBatch>>,
+    changed: Condvar,
+}
+
+#[derive(Debug)]
+struct Turns<T> {
+    /// The builds with queued reads, in the order of their next turns.
+    waiting: VecDeque<WaitingBuild<T>>,
+    /// The build of each running read.
+    running: Vec<u64>,
+    is_closed: bool,
+}
+
+#[derive(Debug)]
+struct WaitingBuild<T> {
+    build: u64,
+    reads: VecDeque<T>,
+}
+
+impl<T> Default for Turns<T> {
+    fn default() -> Self {
+        Self { waiting: VecDeque::new(), running: Vec::new(), is_closed: false }
+    }
+}
+
+impl<T> Turns<T> {
+    fn push(&mut self, build: u64, read: T) {
+        match self.waiting.iter_mut().find(|waiting| waiting.build == build) {
+            Some(waiting) => waiting.reads.push_back(read),
+            None => self.waiting.push_back(WaitingBuild { build, reads: [read].into() }),
+        }
+    }
+
+    /// Returns the next read that may run, with the build to pass to [`Self::finish`].
+    fn start(&mut self) -> Option<(u64, T)> {
+        let threads = |build: u64| self.running.iter().filter(|running| **running == build).count();
+        let position =
+            self.waiting.iter().position(|waiting| threads(waiting.build) < MAX_THREADS_PER_INDEX)?;
+        let WaitingBuild { build, mut reads } = self.waiting.remove(position)?;
+        let read = reads.pop_front()?;
+        if !reads.is_empty() {
+            self.waiting.push_back(WaitingBuild { build, reads });
+        }
+        self.running.push(build);
+        Some((build, read))
+    }
+
+    fn finish(&mut self, build: u64) {
+        if let Some(position) = self.running.iter().position(|running| *running == build) {
+            self.running.swap_remove(position);
+        }
+    }
+}
+
+impl IndexQueue {
+    fn lock(&self) -> MutexGuard<'_, Turns<ReadBatch>> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Runs reads until the queue is closed.
+    fn serve(&self, store: &Store, sizer: &BatchSizer) {
+        let mut turns = self.lock();
+        while !turns.is_closed {
+            if let Some((build, batch)) = turns.start() {
+                drop(turns);
+                batch.run(store, sizer);
+                turns = self.lock();
+                turns.finish(build);
+            } else {
+                turns = self.changed.wait(turns).unwrap_or_else(PoisonError::into_inner);
+            }
+        }
+    }
+
+    fn close(&self) {
+        self.lock().is_closed = true;
+        self.changed.notify_all();
+    }
 }
 
 /// Chooses the number of point reads per batch.
@@ -90,6 +175,7 @@ struct ReadResults {
 pub(super) struct ReaderPool {
     threads: Vec<JoinHandle<()>>,
     stopping: Arc<AtomicBool>,
+    indexes: Arc<IndexQueue>,
 }
 
 /// A worker's handle for submitting disk reads and collecting their results.
@@ -112,15 +198,9 @@ impl ReaderPool {
         shard_count: usize,
         inline: bool,
     ) -> std::io::Result<(Self, Vec<ReadHandle>)> {
-        let mut readers = Self { threads: Vec::new(), stopping: Arc::new(AtomicBool::new(false)) };
+        let mut readers = Self { threads: Vec::new(), stopping: Arc::default(), indexes: Arc::default() };
         let sizer = Arc::new(BatchSizer::default());
-        let queues = match inline {
-            true => None,
-            false => Some(Queues {
-                keys: readers.spawn("reader", READER_THREADS, store, &sizer)?,
-                indexes: readers.spawn("index-reader", INDEX_READER_THREADS, store, &sizer)?,
-            }),
-        };
+        let queues = if inline { None } else { Some(readers.spawn(store, &sizer)?) };
         let reads = |_| ReadHandle {
             store: Arc::clone(store),
             queues: queues.clone(),
@@ -130,17 +210,11 @@ impl ReaderPool {
         Ok((readers, (0..shard_count).map(reads).collect()))
     }
 
-    /// Starts `count` threads, and returns their common queue.
-    fn spawn(
-        &mut self,
-        name: &str,
-        count: usize,
-        store: &Arc<Store>,
-        sizer: &Arc<BatchSizer>,
-    ) -> std::io::Result<Sender<ReadBatch>> {
-        let (jobs, queue) = mpsc::channel::<ReadBatch>();
+    /// Starts the threads, and returns their queues.
+    fn spawn(&mut self, store: &Arc<Store>, sizer: &Arc<BatchSizer>) -> std::io::Result<Queues> {
+        let (keys, queue) = mpsc::channel::<ReadBatch>();
         let queue = Arc::new(Mutex::new(queue));
-        for number in 0..count {
+        for number in 0..READER_THREADS {
             let (store, queue) = (Arc::clone(store), Arc::clone(&queue));
             let (stopping, sizer) = (Arc::clone(&self.stopping), Arc::clone(sizer));
             let work = move || {
@@ -148,16 +222,24 @@ impl ReaderPool {
                     batch.run(&store, &sizer);
                 }
             };
-            self.threads.push(std::thread::Builder::new().name(format!("{name}-{number}")).spawn(work)?);
+            self.threads.push(std::thread::Builder::new().name(format!("reader-{number}")).spawn(work)?);
         }
-        Ok(jobs)
+        for number in 0..INDEX_READER_THREADS {
+            let store = Arc::clone(store);
+            let sizer = Arc::clone(sizer);
+            let queue = Arc::clone(&self.indexes);
+            let thread = std::thread::Builder::new().name(format!("index-reader-{number}"));
+            self.threads.push(thread.spawn(move || queue.serve(&store, &sizer))?);
+        }
+        Ok(Queues { keys, indexes: Arc::clone(&self.indexes) })
     }
 
     /// Stops the reader threads without finishing queued reads, and releases the store. All workers must have
     /// exited.
-    pub(super) fn stop(self) {
+    pub(super) fn stop(mut self) {
         self.stopping.store(true, Ordering::Relaxed);
-        for thread in self.threads {
+        self.indexes.close();
+        for thread in self.threads.drain(..) {
             if thread.join().is_err() {
                 tracing::error!("a reader thread panicked");
             }
@@ -165,10 +247,28 @@ impl ReaderPool {
     }
 }
 
+impl Drop for ReaderPool {
+    fn drop(&mut self) {
+        self.indexes.close();
+    }
+}
+
 impl ReadHandle {
     /// Submits a read that does not share its thread with others, such as a scan.
     pub(super) fn read(&self, job: ReadJob) {
         self.submit(vec![job]);
+    }
+
+    pub(super) fn read_index(&self, read: u64, rows: IndexRead) {
+        let build = match &rows {
+            IndexRead::Range { from, .. } => from.build,
+            // The periodic checks of all builds share one turn. No build has this number.
+            IndexRead::Missing(_) => u64::MAX,
+        };
+        let jobs = vec![ReadJob::Index { read, rows, submitted_at: Instant::now() }];
+        let Some(Queues { indexes, .. }) = &self.queues else { return self.submit(jobs) };
+        indexes.lock().push(build, ReadBatch { jobs, results: Arc::clone(&self.results) });
+        indexes.changed.notify_one();
     }
 
     /// Submits all of `loads` in batches, and leaves it empty.
@@ -183,9 +283,8 @@ impl ReadHandle {
         let Some(queues) = &self.queues else {
             return self.results.extend(jobs.into_iter().map(|job| read(&self.store, job)).collect());
         };
-        let queue = if matches!(jobs[..], [ReadJob::Index { .. }]) { &queues.indexes } else { &queues.keys };
         // The readers outlive the workers, so sending cannot fail.
-        drop(queue.send(ReadBatch { jobs, results: Arc::clone(&self.results) }));
+        drop(queues.keys.send(ReadBatch { jobs, results: Arc::clone(&self.results) }));
     }
 
     /// Waits until the results of this worker's background disk reads are available.
@@ -254,21 +353,26 @@ fn read(store: &Store, job: ReadJob) -> Input {
             });
             Input::Scanned { scan, result }
         }
-        ReadJob::Index { read, rows } => {
-            let result = read_index(store, rows).map_err(|error| {
-                tracing::error!(%error, "index rows could not be read");
-                LoadFailed
-            });
-            Input::IndexRead { read, result }
+        ReadJob::Index { read, rows, submitted_at } => {
+            Input::IndexRead { read, result: read_index(store, rows, submitted_at) }
         }
     }
 }
 
-fn read_index(store: &Store, rows: IndexRead) -> Result<IndexPage, ReadError> {
+fn read_index(store: &Store, rows: IndexRead, submitted_at: Instant) -> Result<IndexPage, LoadFailed> {
+    let log = |error: ReadError| {
+        tracing::error!(%error, "index rows could not be read");
+        LoadFailed
+    };
     match rows {
-        IndexRead::Range { from, to, is_reversed, limit } => {
+        IndexRead::Range { from, to, is_reversed, limit, timeout_ms } => {
+            let deadline =
+                timeout_ms.map(|timeout_ms| submitted_at + Duration::from_millis(timeout_ms.into()));
+            if deadline.is_some_and(|deadline| deadline <= Instant::now()) {
+                return Err(LoadFailed);
+            }
             let range = IndexRange { from: index_row_key(from), to: index_row_key(to), is_reversed };
-            let page = store.scan_index(&range, limit)?;
+            let page = store.scan_index(&range, limit, deadline).map_err(log)?;
             let to_row = |name: RowKey| IndexRow { build: name.hash, row: name.key };
             let rows = page.rows.into_iter().map(|(name, _)| to_row(name)).collect();
             Ok(IndexPage { rows, through: page.next.map(to_row) })
@@ -276,7 +380,7 @@ fn read_index(store: &Store, rows: IndexRead) -> Result<IndexPage, ReadError> {
         IndexRead::Missing(expected) => {
             let mut rows = Vec::new();
             for row in expected {
-                if store.get(&index_row_key(row.clone()))?.is_none() {
+                if store.get(&index_row_key(row.clone())).map_err(log)?.is_none() {
                     rows.push(row);
                 }
             }
@@ -325,16 +429,45 @@ mod tests {
 
     use super::*;
 
+    fn open_store(directory: &tempfile::TempDir) -> Store {
+        let (path, options) = (directory.path().join("data"), Options::new(Some(EngineKind::Memory), 4));
+        Store::create(&path, [1; 16], &options).expect("a new store");
+        Store::open(&path, options, Hooks::on_commit(|_| {})).expect("an intact store").store
+    }
+
+    #[test]
+    fn indexes_take_turns_and_leave_threads_for_others() {
+        let mut turns = Turns::default();
+        for (read, build) in [1, 1, 1, 2].into_iter().enumerate() {
+            turns.push(build, read);
+        }
+        assert_eq!(Vec::from_iter(std::iter::from_fn(|| turns.start())), [(1, 0), (2, 3), (1, 1)]);
+        turns.finish(2);
+        assert_eq!(turns.start(), None);
+        turns.finish(1);
+        assert_eq!(turns.start(), Some((1, 2)));
+    }
+
+    #[test]
+    fn scan_does_not_start_after_its_timeout() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let store = open_store(&directory);
+        for (timeout_ms, is_read) in [(Some(0), false), (Some(u32::MAX), true), (None, true)] {
+            let [from, to] = [1, 2].map(|build| IndexRow { build, ..IndexRow::default() });
+            let rows = IndexRead::Range { from, to, is_reversed: false, limit: 1, timeout_ms };
+            assert_eq!(read_index(&store, rows, Instant::now()).is_ok(), is_read);
+        }
+    }
+
     #[test]
     fn loads_are_batched_only_while_reads_are_fast_and_never_wait_for_indexes() {
         let directory = tempfile::tempdir().expect("a directory");
-        let (path, options) = (directory.path().join("data"), Options::new(Some(EngineKind::Memory), 4));
-        Store::create(&path, [1; 16], &options).expect("a new store");
-        let store = Store::open(&path, options, Hooks::on_commit(|_| {})).expect("an intact store").store;
-        let ((keys, queue), (indexes, index_queue)) = (mpsc::channel(), mpsc::channel());
+        let store = open_store(&directory);
+        let (keys, queue) = mpsc::channel();
+        let indexes = Arc::new(IndexQueue::default());
         let handle = ReadHandle {
             store: store.into(),
-            queues: Some(Queues { keys, indexes }),
+            queues: Some(Queues { keys, indexes: Arc::clone(&indexes) }),
             sizer: Arc::default(),
             results: Arc::default(),
         };
@@ -358,8 +491,8 @@ mod tests {
         assert!(batch_sizes(0).is_empty());
         assert_eq!(batch_sizes(40), [MAX_BATCH_READS, MAX_BATCH_READS, 8]);
         handle.sizer.record(SLOW_READ);
-        handle.read(ReadJob::Index { read: 1, rows: IndexRead::Missing(Vec::new()) });
+        handle.read_index(1, IndexRead::Missing(Vec::new()));
         assert_eq!(batch_sizes(3), [1, 1, 1]);
-        assert_eq!(index_queue.try_iter().count(), 1);
+        assert_eq!(indexes.lock().waiting.len(), 1);
     }
 }

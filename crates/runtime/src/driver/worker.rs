@@ -492,7 +492,7 @@ impl Worker {
             Effect::Scan { scan, rows: range, after, limit } => {
                 self.reads[shard].read(ReadJob::Scan { scan, rows: range, after, limit });
             }
-            Effect::ReadIndex { read, rows } => self.reads[shard].read(ReadJob::Index { read, rows }),
+            Effect::ReadIndex { read, rows } => self.reads[shard].read_index(read, rows),
             Effect::IndexDamaged(index) => {
                 tracing::error!(%index, "an index does not match the stored objects; building it again on this node");
             }

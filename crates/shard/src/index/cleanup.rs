@@ -60,7 +60,13 @@ impl ShardIndexes {
         self.cleanup = Cleanup::Reading { end, restart: None };
         self.read(
             cx,
-            IndexRead::Range { from, to: first_row(end), is_reversed: false, limit: PAGE_ROWS },
+            IndexRead::Range {
+                from,
+                to: first_row(end),
+                is_reversed: false,
+                limit: PAGE_ROWS,
+                timeout_ms: None,
+            },
             Reader::Cleanup,
         );
     }

@@ -81,8 +81,9 @@ enum Reader {
 /// The builds of this node, and one shard's work on them.
 #[derive(Debug)]
 pub struct ShardIndexes {
-    /// The builds, by [`bucket_id`].
-    builds: BTreeMap<Bytes, Vec<Build>>,
+    builds: Vec<Build>,
+    /// The builds that cover each [`bucket_id`].
+    builds_by_bucket: BTreeMap<Bytes, Vec<Build>>,
     /// Why the node's data does not count toward the quorum of some partition, if there is a reason.
     refusal: Option<ReplicaStatus>,
     /// The ring slices of this shard, by number.
@@ -108,7 +109,8 @@ impl ShardIndexes {
         let load =
             |slice| (slice, Slice { record: records.remove(&slice).unwrap_or_default(), ..Slice::default() });
         Ok(Self {
-            builds: BTreeMap::new(),
+            builds: Vec::new(),
+            builds_by_bucket: BTreeMap::new(),
             refusal: Some(ReplicaStatus::Unverified),
             slices: (0..MAX_SHARDS).filter(is_own).map(load).collect(),
             finished_by: BatchSeq::default(),
@@ -123,14 +125,17 @@ impl ShardIndexes {
 
     /// Returns this node's builds, one for each index.
     pub fn builds(&self) -> impl Iterator<Item = &Build> {
-        self.builds.values().flatten()
+        self.builds.iter()
     }
 
     /// Replaces the builds. From now on, every write maintains their rows.
     pub fn set_builds(&mut self, builds: &[Build]) {
-        self.builds.clear();
+        self.builds = builds.to_vec();
+        self.builds_by_bucket.clear();
         for build in builds {
-            self.builds.entry(build.index.name.bucket_id()).or_default().push(build.clone());
+            for bucket in build.index.name.bucket_ids() {
+                self.builds_by_bucket.entry(bucket).or_default().push(build.clone());
+            }
         }
         let is_kept = |(number, _): &(u64, IndexSize)| builds.iter().any(|build| build.number == *number);
         for Slice { record, .. } in self.slices.values_mut() {
@@ -166,7 +171,7 @@ impl ShardIndexes {
 
     /// Returns the builds that cover the bucket of `key`.
     pub(crate) fn builds_of(&self, key: &Key) -> &[Build] {
-        self.builds.get(bucket_id(key)).map_or(&[], Vec::as_slice)
+        self.builds_by_bucket.get(bucket_id(key)).map_or(&[], Vec::as_slice)
     }
 
     /// Adds the changes of index rows to `changes`, the batch in which a key's object changes from `old` to `new`.
@@ -194,13 +199,13 @@ impl ShardIndexes {
         new: &Object,
         changes: &mut Vec<BatchOp>,
     ) {
-        let Some(builds) = self.builds.get(bucket_id(&hashed_key.key)) else { return };
+        let Some(builds) = self.builds_by_bucket.get(bucket_id(&hashed_key.key)) else { return };
         let Some(slice) = self.slices.get_mut(&ring_slice(hashed_key.hash)) else {
             return debug_panic!("the key belongs to another shard");
         };
         let is_being_read = self.stage.record_change(hashed_key);
-        let definitions: Vec<_> = builds.iter().map(|build| &build.index.definition).collect();
-        let [old, new] = [old, new].map(|object| stored_rows(&definitions, &hashed_key.key, object));
+        let indexes: Vec<_> = builds.iter().map(|build| &*build.index).collect();
+        let [old, new] = [old, new].map(|object| stored_rows(&indexes, &hashed_key.key, object));
         for ((build, old), new) in builds.iter().zip(old).zip(new) {
             if planted!(IndexMaintainWhenReady) && !build.is_ready {
                 continue;

@@ -100,13 +100,13 @@ impl ShardContext<'_> {
             Stage::Failed { .. } | Stage::Reading(_) => return,
         }
         while let Some((slice, pass)) = store.indexes.next_pass(cx) {
-            let names = store
-                .indexes
-                .builds()
-                .filter(|build| pass.includes(build.number))
-                .map(|build| &build.index.name);
-            let filters: Vec<_> =
-                names.map(|name| BucketFilter::new(&name.bucket_type, Some(&name.bucket))).collect();
+            let mut filters = Vec::new();
+            for build in store.indexes.builds().filter(|build| pass.includes(build.number)) {
+                let name = &build.index.name;
+                filters.extend(
+                    name.stored_types().map(|bucket_type| BucketFilter::new(bucket_type, Some(&name.bucket))),
+                );
+            }
             let Some((first, last)) = store.next_rows_of(&filters, pass.first, slice_range(slice).1) else {
                 store.indexes.advance(cx, slice, None, Vec::new());
                 continue;
@@ -241,14 +241,13 @@ impl ShardIndexes {
         stored: &Bytes,
     ) -> Result<Vec<(u64, gramme_index::KeyRows)>, LoadFailed> {
         let builds = self.builds_of(key).iter().filter(|build| pass.includes(build.number));
-        let (numbers, definitions): (Vec<_>, Vec<_>) =
-            builds.map(|build| (build.number, &build.index.definition)).unzip();
+        let (numbers, indexes): (Vec<_>, Vec<_>) = builds.map(|build| (build.number, &*build.index)).unzip();
         if numbers.is_empty() {
             return Ok(Vec::new());
         }
         // The scrub reports a corrupt object, and the repair starts new builds.
         let object = Object::decode(stored).map_err(|_| LoadFailed)?;
-        Ok(numbers.into_iter().zip(stored_rows(&definitions, key, &object)).collect())
+        Ok(numbers.into_iter().zip(stored_rows(&indexes, key, &object)).collect())
     }
 
     /// Moves a slice's pass behind `through`, or to its end. A build stores the position in one batch with its `rows`.

@@ -10,17 +10,15 @@ use gramme_base::planted;
 use gramme_index::MAX_LIMIT;
 use gramme_ring::NodeId;
 use gramme_ring::change::LayoutId;
-use gramme_step::{IndexPage, IndexRead, IndexRow, LoadFailed, ReplyTo, RequestId};
+use gramme_step::{IndexPage, IndexRead, IndexRow, Instant, LoadFailed, ReplyTo, RequestId};
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{ReplicaStatus, ScanIndex, ScanIndexReply};
 
 use super::Reader;
 use crate::ShardContext;
 
-/// The maximum number of a shard's queued and running reads of index rows, beyond which it rejects scans.
-///
-/// A queued scan runs even if its query has timed out, so a long queue would keep failing queries after an overload has ended.
-const MAX_PENDING_READS: usize = 128;
+/// The maximum number of a shard's queued and running scans of one index, beyond which it rejects further ones.
+const MAX_PENDING_SCANS: usize = 128;
 
 /// A request whose rows are being read.
 #[derive(Debug)]
@@ -30,19 +28,20 @@ pub(super) struct PendingScan {
     index: u64,
     /// The number of the build that is being read.
     build: u64,
+    deadline: Instant,
 }
 
 impl ShardContext<'_> {
     /// Handles a coordinator's request for index rows.
     pub fn on_scan_index(&mut self, from: NodeId, id: RequestId, request: ScanIndex) {
-        let ScanIndex { layout, index, range, is_reversed, limit } = request;
+        let ScanIndex { layout, index, range, is_reversed, limit, timeout_ms } = request;
         let reply_to = ReplyTo { node: from, id };
         let found = match self.answering_build(layout, index) {
             Err(_) if planted!(IndexCheckAfterOnly) => {
                 let build = self.store.indexes.builds().find(|build| build.index.id == index);
                 build.map(|build| build.number).ok_or(ReplicaStatus::IndexBuilding)
             }
-            Ok(_) if self.store.indexes.readers.len() >= MAX_PENDING_READS => Err(ReplicaStatus::Overloaded),
+            Ok(_) if self.pending_scans(index) >= MAX_PENDING_SCANS => Err(ReplicaStatus::Overloaded),
             Ok(_) if self.store.is_overloaded(self.cx) => Err(ReplicaStatus::Overloaded),
             found => found,
         };
@@ -51,8 +50,16 @@ impl ShardContext<'_> {
             Err(status) => return self.send_index_rows(reply_to, Err(status)),
         };
         let (from, to) = (IndexRow { build, row: range.from }, IndexRow { build, row: range.to });
-        let rows = IndexRead::Range { from, to, is_reversed, limit: limit.clamp(1, MAX_LIMIT) as usize };
-        self.store.indexes.read(self.cx, rows, Reader::Query(PendingScan { reply_to, layout, index, build }));
+        let limit = limit.clamp(1, MAX_LIMIT) as usize;
+        let rows = IndexRead::Range { from, to, is_reversed, limit, timeout_ms: Some(timeout_ms) };
+        let scan =
+            PendingScan { reply_to, layout, index, build, deadline: self.cx.deadline_after(timeout_ms) };
+        self.store.indexes.read(self.cx, rows, Reader::Query(scan));
+    }
+
+    fn pending_scans(&self, index: u64) -> usize {
+        let readers = self.store.indexes.readers.values();
+        readers.filter(|reader| matches!(reader, Reader::Query(scan) if scan.index == index)).count()
     }
 
     pub(super) fn respond_index_scan(&mut self, scan: &PendingScan, result: Result<IndexPage, LoadFailed>) {
@@ -63,7 +70,9 @@ impl ShardContext<'_> {
             Ok(build) if build != scan.build => Err(ReplicaStatus::IndexBuilding),
             found => found.map(drop),
         };
-        self.send_index_rows(scan.reply_to, checked.and(result.map_err(|_| ReplicaStatus::DiskError)));
+        let is_late = self.cx.now.monotonic >= scan.deadline;
+        let failure = if is_late { ReplicaStatus::Overloaded } else { ReplicaStatus::DiskError };
+        self.send_index_rows(scan.reply_to, checked.and(result.map_err(|_| failure)));
     }
 
     /// Returns the number of the build with which this node can answer a query under `layout`, or the reason that it cannot.

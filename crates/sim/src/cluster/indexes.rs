@@ -45,7 +45,7 @@ pub(super) const MAX_KEYS: usize = 40;
 /// The values of the fields `a`, a string, and `b`, a number. Single digits have the same order in both types.
 const VALUES: RangeInclusive<i64> = 0..=3;
 
-/// The values of an index's fields.
+/// The values of an index's fields, without a missing second one.
 type Term = Vec<i64>;
 
 /// The state of the workload on secondary indexes.
@@ -65,6 +65,8 @@ struct IndexedKey {
     stage: Stage,
     /// Whether the value may change without another write: one had an unknown outcome, may be lost, or expires.
     is_uncertain: bool,
+    /// Whether the last writes were concurrent, and one was a delete. A hash may then lack `b` only in their merge.
+    has_concurrent_delete: bool,
     /// The time at which the last write was seen to have ended.
     written_at: u64,
     claims: Vec<Claim>,
@@ -128,6 +130,7 @@ impl IndexWorkload {
             key,
             stage: Stage::Idle,
             is_uncertain: false,
+            has_concurrent_delete: false,
             written_at: 0,
             claims: Vec::new(),
         });
@@ -150,6 +153,7 @@ impl IndexWorkload {
         let document = match rng.random_range(0..8) {
             0 => "not JSON".to_owned(),
             1 => format!(r#"{{"a":["{a}","{other}"],"b":{b}}}"#),
+            2 => format!(r#"{{"a":{a},"b":null}}"#),
             _ => format!(r#"{{"b":{b},"a":"{a}"}}"#),
         };
         let content = Content::from_body(document.as_bytes());
@@ -164,6 +168,7 @@ impl IndexWorkload {
             2..6 => Command::SetFields(vec![field("a", a)]),
             6 => Command::Increment { field: Some("b".into()), by: 1 },
             7 => Command::SetFields(vec![field("b", b)]),
+            8 => Command::RemoveFields(vec!["b".into()]),
             // Enough fields that later writes are stored as patches.
             _ => Command::SetFields(
                 [("a", a), ("b", b), ("c", 1), ("d", 1), ("e", 1)]
@@ -205,8 +210,11 @@ impl Search {
         let mut terms = BTreeSet::new();
         for content in object.contents() {
             let mut prefixes = vec![Term::new()];
-            for Field { name, .. } in &self.index.definition.fields {
+            for (position, Field { name, .. }) in self.index.definition.fields.iter().enumerate() {
                 let values = field_values(content, name);
+                if values.is_empty() && position > 0 {
+                    break;
+                }
                 let extend = |prefix: &Term| {
                     values.iter().map(|value| [&prefix[..], &[*value]].concat()).collect::<Vec<_>>()
                 };
@@ -361,10 +369,12 @@ impl Cluster {
     fn write_indexed_key(&mut self, number: usize, found: &GetResult) -> Vec<ClientRequestId> {
         let nodes = self.live_nodes();
         let count = if self.indexes.rng.random_range(0..3) == 0 { 2 } else { 1 };
+        self.indexes.keys[number].has_concurrent_delete = false;
         let write = |_| {
             let change = self.indexes.random_write(number, count > 1);
             let IndexWorkload { keys, rng, .. } = &mut self.indexes;
-            let IndexedKey { key, is_uncertain, .. } = &mut keys[number];
+            let IndexedKey { key, is_uncertain, has_concurrent_delete, .. } = &mut keys[number];
+            *has_concurrent_delete |= count > 1 && change == WriteOp::Commands(vec![Command::Delete]);
             let is_plain = matches!(change, WriteOp::Put(_) | WriteOp::Delete);
             let expires = matches!(change, WriteOp::Put(_)) && rng.random_range(0..24) == 0;
             let consistency =
@@ -432,6 +442,7 @@ impl Cluster {
         let may_overlap = self.indexes.has_converged || !self.has_destructive_faults();
         for key in &mut self.indexes.keys {
             let is_settled = !key.is_uncertain
+                && !(key.has_concurrent_delete && running.search.index.definition.fields.len() > 1)
                 && key.written_at < running.started_at
                 && !matches!(key.stage, Stage::Writing(_));
             key.claims.extend((is_settled && may_overlap).then(|| running.claim_about(&key.key)));
@@ -465,7 +476,7 @@ impl Cluster {
         for IndexedKey { key, .. } in &self.indexes.keys {
             // The rows of a corrupt object are unknown.
             let object = disk.objects().get(key).map(Object::decode).transpose().ok()?.unwrap_or_default();
-            let rows = stored_rows(&[&build.index.definition], key, &object).remove(0).rows;
+            let rows = stored_rows(&[&build.index], key, &object).remove(0).rows;
             expected.extend(rows.into_iter().map(|row| IndexRow { build: build.number, row }));
         }
         let stored: BTreeSet<_> =
@@ -515,6 +526,7 @@ impl Cluster {
         (self.indexes.query, self.indexes.has_converged) = (None, true);
         for key in &mut self.indexes.keys {
             (key.stage, key.is_uncertain) = (Stage::Idle, false);
+            key.has_concurrent_delete = false;
         }
         if let Some(index) = self.index_at(node) {
             let search = Search { range: 0..=9, ..self.indexes.random_search(index) };

@@ -18,6 +18,8 @@ messages! {
         /// Whether to start at the end of the range.
         pub is_reversed: bool,
         pub limit: u32,
+        /// The time for which the sender waits for the reply.
+        pub timeout_ms: u32,
     }
 
     /// The reply to [`ScanIndex`].

@@ -6,12 +6,11 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context;
 use comfy_table::{Table, presets};
-use gramme_admin::backup::PropertiesBody;
-use gramme_admin::index::{BuildState, DefinitionBody, IndexInfo, IndexNode, IndexState, IndexesResponse};
+use gramme_admin::index::{
+    BuildState, DefinitionBody, IndexInfo, IndexNode, IndexState, IndexesResponse, QueryResponse, index_path,
+};
 use gramme_admin::sanitize::{encode_segment, escape_json, printable_name};
 use gramme_config::exit::is_unavailable;
-use gramme_object::REDIS_TYPE;
-use serde::Deserialize;
 
 use crate::cli::{CreateIndexArgs, IndexArgs, IndexCommand, ListIndexesArgs};
 use crate::commands::get::write_stdout;
@@ -57,9 +56,6 @@ fn create(client: &HttpClient, args: &CreateIndexArgs) -> anyhow::Result<()> {
     let CreateIndexArgs { index, fields, prefix, per_group, no_wait } = args;
     let definition = DefinitionBody { fields: fields.clone(), prefix: prefix.clone(), per_group: *per_group };
     let mut info: IndexInfo = parse_json(&declare(client, &index.path(), &definition)?.body)?;
-    if index.type_arg.of(&index.bucket).name() == REDIS_TYPE {
-        warn_about_strict_keys(client, &index.bucket);
-    }
     if !no_wait {
         info = wait_until_ready(client, &index.path(), info)
             .context("the index was created, but its state is unknown; run `gramme index list`")?;
@@ -67,31 +63,26 @@ fn create(client: &HttpClient, args: &CreateIndexArgs) -> anyhow::Result<()> {
     if info.state == IndexState::Ready && info.nodes.iter().all(|node| node.rows == 0) {
         print_stderr("gramme: the index is empty, because no key of this bucket has the indexed fields yet");
     }
-    if info.skipped > 0 {
-        print_stderr(&format!(
-            "gramme: about {} values were skipped, because they are not JSON, or their field has another type or too \
-             many elements",
-            info.skipped
-        ));
-    }
+    warn_about_skipped_keys(client, &info);
     write_stdout(format!("index {} is {}\n", info.name, info.state).as_bytes())
 }
 
-fn warn_about_strict_keys(client: &HttpClient, database: &str) {
-    #[derive(Deserialize)]
-    struct Properties {
-        strict_keys: Option<String>,
+fn warn_about_skipped_keys(client: &HttpClient, info: &IndexInfo) {
+    let IndexInfo { bucket_type, name, skipped, .. } = info;
+    if *skipped == 0 || info.state != IndexState::Ready {
+        return;
     }
-    let path = format!("/types/{REDIS_TYPE}/buckets/{}/props", encode_segment(database.as_bytes()));
-    // The index exists by now, so a failure to read the properties must not fail the command.
-    if let Ok(PropertiesBody { props }) = client.get_json::<PropertiesBody<Properties>>(&path)
-        && let Some(patterns) = props.strict_keys.filter(|patterns| !patterns.is_empty())
-    {
-        print_stderr(&format!(
-            "gramme: this index does not cover the strict keys of the database ({patterns}); to index them, repeat the \
-             command with `--type strict`"
-        ));
-    }
+    let bucket = info.bucket_bytes();
+    let path = format!("{}/keys?skipped=true&limit=1&timeout=2000", index_path(bucket_type, &bucket, name));
+    // The example is optional, so a failure must not fail the command.
+    let item = client.get_json::<QueryResponse<()>>(&path).ok().and_then(|mut page| page.items.pop());
+    let example = item.map(|item| format!(", such as '{}'", printable_name(&item.key))).unwrap_or_default();
+    let bucket = String::from_utf8_lossy(&bucket);
+    let bucket = shlex::try_quote(&bucket).unwrap_or_default();
+    print_stderr(&format!(
+        "gramme: index {name} has skipped about {skipped} keys{example}, because their values are not JSON, or a field has \
+         another type or too many elements; to list them, run `gramme index query --type {bucket_type} {bucket} {name} --skipped`"
+    ));
 }
 
 /// Polls the index at `path` until it can be queried, and prints each change of its progress.
@@ -155,7 +146,9 @@ fn list(client: &HttpClient, args: &ListIndexesArgs) -> anyhow::Result<()> {
         print_stderr("gramme: no matching indexes; create one with `gramme index create`");
         Ok(())
     } else {
-        write_stdout(render(&response.indexes).as_bytes())
+        write_stdout(render(&response.indexes).as_bytes())?;
+        response.indexes.iter().for_each(|index| warn_about_skipped_keys(client, index));
+        Ok(())
     }
 }
 

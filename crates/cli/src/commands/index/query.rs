@@ -66,6 +66,7 @@ fn page_path(args: &QueryIndexArgs, limit: usize, after: Option<&str>) -> String
         ("lte", args.lte.as_deref()),
         ("starts_with", args.starts_with.as_deref()),
         ("group", args.group.as_deref()),
+        ("skipped", args.skipped.then_some("true")),
         ("after", after),
     ];
     let all = args.eq.iter().map(|value| ("eq", Some(value.as_str()))).chain(optional);
