@@ -105,6 +105,7 @@ pub fn evaluate(status: &mut StatusResponse, is_stable: bool) {
     checks.extend(recovering_partitions(status));
     checks.extend(status.nodes.iter().flat_map(node_problems));
     checks.extend(excessive_quorum(status));
+    checks.extend(too_few_replicas(status));
     checks.extend(low_replication(status));
     checks.extend(single_replica_partitions(status));
     let is_error = |check: &HealthCheck| check.severity == Severity::Error;
@@ -530,12 +531,38 @@ fn excessive_quorum(status: &StatusResponse) -> Option<HealthCheck> {
     Some(HealthCheck::new(CheckCode::QuorumExceedsReplicas, message))
 }
 
+/// Reports that keys have fewer replicas than the operator has set, and will not get them without a plan.
+fn too_few_replicas(status: &StatusResponse) -> Option<HealthCheck> {
+    let StatusResponse { n, wanted_n, partitions_below_n, .. } = *status;
+    let message = if n < wanted_n {
+        format!(
+            "N is {n} instead of {wanted_n}, because lost nodes were removed. Join new nodes, and run `gramme plan add NODE` \
+             and `gramme plan commit --id ID`. To keep N at {n}, stage `gramme plan set-replicas {n}` instead."
+        )
+    } else if partitions_below_n > status.single_replica_partitions
+        && status.partitions_transferring == 0
+        && !status.under_replicated
+    {
+        format!(
+            "{partitions_below_n} partitions have fewer than {n} replicas, because transfers were canceled. Run `gramme plan \
+             set-replicas {n}` and `gramme plan commit --id ID`."
+        )
+    } else {
+        return None;
+    };
+    Some(HealthCheck::new(CheckCode::TooFewReplicas, message))
+}
+
 /// Reports a replication factor that is too low to tolerate a node failure.
 fn low_replication(status: &StatusResponse) -> Option<HealthCheck> {
     let n = Some(status.n).filter(|n| *n < DEFAULT_N)?;
     let first =
         if status.nodes.len() >= usize::from(DEFAULT_N) { "" } else { " once the cluster has three nodes" };
-    let more = format!("Run `gramme plan set-replicas {DEFAULT_N}`{first}.");
+    let more = if status.wanted_n < DEFAULT_N {
+        format!("Run `gramme plan set-replicas {DEFAULT_N}`{first}.")
+    } else {
+        "Add nodes.".to_owned()
+    };
     Some(match n {
         1 => HealthCheck::new(
             CheckCode::NoRedundancy,
@@ -570,7 +597,10 @@ fn duplicate_names(status: &StatusResponse) -> Option<HealthCheck> {
     let twice = names.windows(2).find(|pair| pair[0] == pair[1] && !pair[0].is_empty())?;
     Some(HealthCheck::new(
         CheckCode::DuplicateNodeName,
-        format!("several nodes are named {}. Set a unique `name` in each node's configuration.", twice[0]),
+        format!(
+            "several nodes are named {}. Unless one replaces the other, give each a unique `name`.",
+            twice[0]
+        ),
     ))
 }
 
@@ -669,6 +699,14 @@ fn transfers(status: &StatusResponse) -> Option<HealthCheck> {
 fn unassigned_nodes(status: &StatusResponse) -> Vec<HealthCheck> {
     let check = |node: &UnassignedNode| {
         let name = &node.id;
+        let predecessor = status.nodes.iter().find(|member| !member.responded && member.name == node.name);
+        if let Some(MemberStatus { id: old, .. }) = predecessor.filter(|_| node.state == NodeState::Alive) {
+            let message = format!(
+                "{name} has joined under the name of the unreachable member {old}. If that member is permanently lost, run \
+                 `gramme plan replace {old} {name}`, `gramme plan force-remove {old}` and `gramme plan commit --id ID`."
+            );
+            return HealthCheck::new(CheckCode::NodeUnassigned, message);
+        }
         match node.state == NodeState::Alive {
             true => HealthCheck::new(
                 CheckCode::NodeUnassigned,

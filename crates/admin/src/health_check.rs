@@ -102,6 +102,7 @@ check_codes! {
     SingleReplicaPartitions => Error,
     NotSafeToStop => Error,
     NodeDegraded => Warning,
+    TooFewReplicas => Warning,
     CertificateExpiring => Warning,
     DiskFillingUp => Warning,
     ClockOffset => Warning,

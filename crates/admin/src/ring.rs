@@ -11,6 +11,8 @@ pub struct RingResponse {
     pub generation: u32,
     pub version: u64,
     pub n: u8,
+    /// The N that the operator has set. It exceeds `n` while lost members have not been replaced.
+    pub wanted_n: u8,
     pub partitions: usize,
     pub partitions_transferring: usize,
     pub members: Vec<RingMember>,

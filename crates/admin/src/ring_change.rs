@@ -60,7 +60,7 @@ pub enum Change {
     },
     /// Stage replacing a node with one that has joined
     ///
-    /// The new node takes over the partitions of the old node, which then leaves the cluster. No other
+    /// The new node takes over the partitions, zone and weight of the old node, which then leaves the cluster. No other
     /// partitions move. If the old node is permanently lost, also stage `gramme plan force-remove OLD`, or
     /// the commit is rejected.
     Replace {

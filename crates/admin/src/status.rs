@@ -29,6 +29,10 @@ pub struct StatusResponse {
     /// The ID of the responding node.
     pub node: String,
     pub n: u8,
+    /// The N that the operator has set. It exceeds `n` while lost members have not been replaced.
+    pub wanted_n: u8,
+    /// The number of partitions with fewer than `n` owners.
+    pub partitions_below_n: usize,
     pub r: String,
     pub w: String,
     pub layout_version: u64,

@@ -181,6 +181,8 @@ pub(crate) fn render(status: &ClusterStatus, handle: &Handle) -> StatusResponse 
         cluster_id: cluster_id(&handle.shared.ring.placement_key),
         node: status.node.to_string(),
         n: status.replicas,
+        wanted_n: status.wanted_replicas,
+        partitions_below_n: status.partitions_below_n,
         r: status.r.to_string(),
         w: status.w.to_string(),
         layout_version: status.layout,

@@ -854,6 +854,7 @@ components:
         checks: { type: array, description: "The health checks, most urgent first", items: { $ref: "#/components/schemas/HealthCheck" } }
         cluster: { type: string }
         n: { type: integer }
+        wanted_n: { type: integer, description: The N that the operator has set. It exceeds n while too few members remain }
         partitions: { type: integer }
         layout_version: { type: integer }
         cluster_version: { type: integer, description: The version that selects the formats that nodes send and store }
@@ -894,6 +895,7 @@ components:
             - no-redundancy
             - single-replica-partitions
             - not-safe-to-stop
+            - too-few-replicas
             - certificate-expiring
             - disk-filling-up
             - clock-offset

@@ -75,6 +75,13 @@ impl GlobalStep<'_> {
             monotonic_us: now.0,
             time: cluster.clock.cluster_time(cx.now),
             replicas: layout.replication_factor(),
+            wanted_replicas: layout.wanted_replication_factor(),
+            partitions_below_n: layout
+                .partitions()
+                .filter(|partition| {
+                    layout.read_owners(*partition).count() < layout.replication_factor().into()
+                })
+                .count(),
             r: default.map(|properties| properties.r).unwrap_or_default(),
             w: default.map(|properties| properties.w).unwrap_or_default(),
             layout: layout.version(),

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! layout   u32 generation | u64 version | u8 cluster version | u8 depth + 32 × splits | u8 replicas
-//!          | members | leaving (IDs) | removed (IDs)
+//!          | u8 wanted replicas | members | leaving (IDs) | removed (IDs)
 //!          | extension sections of the roster and the layout
 //!          | 2^depth × (u64 epoch | u8 stage | owners (| new owners, during a transfer))
 //! stage    1 stable, 2 write-both-read-old, 3 write-both-read-new
@@ -41,8 +41,8 @@ gramme_base::structs! {
     Roster { members: Vec<Member>, leaving: Vec<NodeId>, removed: Vec<NodeId>; }
     LayoutId { generation: u32, version: u64 }
     LayoutDelta {
-        layout_id: LayoutId, cluster_version: ClusterVersion, replicas: u8, roster: Option<Roster>,
-        changes: Vec<(u32, PartitionChange)>;
+        layout_id: LayoutId, cluster_version: ClusterVersion, replicas: u8, wanted_replicas: u8,
+        roster: Option<Roster>, changes: Vec<(u32, PartitionChange)>;
     }
 }
 
@@ -62,13 +62,14 @@ struct LayoutExtensions {}
 gramme_base::structs! { LayoutExtensions { ; } }
 
 impl Codec for Layout {
-    const MIN_SIZE: usize = 35;
+    const MIN_SIZE: usize = 36;
 
     fn encode_to(&self, out: &mut Vec<u8>) {
         self.id.encode_to(out);
         self.cluster_version.encode_to(out);
         (self.depth | self.splits << SPLITS_SHIFT).encode_to(out);
         self.replication_factor.encode_to(out);
+        self.wanted_replication_factor.encode_to(out);
         self.roster.encode_to(out);
         LayoutExtensions {}.encode_to(out);
         for PartitionEntry { epoch, entry: assignment } in &self.partitions {
@@ -87,6 +88,7 @@ impl Codec for Layout {
         let layout_id = LayoutId::decode_from(input)?;
         let cluster_version = u8::decode_from(input)?;
         let (depths, replication_factor) = (u8::decode_from(input)?, u8::decode_from(input)?);
+        let wanted_replication_factor = u8::decode_from(input)?;
         let (depth, splits) = (depths & ((1 << SPLITS_SHIFT) - 1), depths >> SPLITS_SHIFT);
         let roster = Roster::decode_from(input)?;
         let LayoutExtensions {} = LayoutExtensions::decode_from(input)?;
@@ -96,8 +98,16 @@ impl Codec for Layout {
         }
         let decode_entry = |_| decode_partition_entry(&roster, input);
         let partitions = (0..1_u32 << depth).map(decode_entry).collect::<Result<_, _>>()?;
-        let layout =
-            Self { id: layout_id, cluster_version, depth, splits, replication_factor, roster, partitions };
+        let layout = Self {
+            id: layout_id,
+            cluster_version,
+            depth,
+            splits,
+            replication_factor,
+            wanted_replication_factor,
+            roster,
+            partitions,
+        };
         layout.validate().map_err(|_| DecodeError::Malformed)
     }
 

@@ -40,6 +40,8 @@ pub struct LayoutDelta {
     pub cluster_version: ClusterVersion,
     /// The replication factor (N) of the resulting layout.
     pub replicas: u8,
+    /// The [wanted N](Layout::wanted_replication_factor) of the resulting layout, unless `replicas` is higher.
+    pub wanted_replicas: u8,
     /// The cluster's new lists of members, leaving members and removed nodes, or `None` if the layout change
     /// leaves membership unchanged.
     pub roster: Option<Roster>,
@@ -71,6 +73,7 @@ impl Layout {
             layout_id: self.id.next(),
             cluster_version: self.cluster_version(),
             replicas: self.replication_factor,
+            wanted_replicas: self.wanted_replication_factor,
             roster: None,
             changes: Vec::new(),
         }
@@ -89,6 +92,7 @@ impl Layout {
         }
         let mut next = self.clone().with_cluster_version(delta.cluster_version);
         (next.id, next.replication_factor) = (delta.layout_id, delta.replicas);
+        next.wanted_replication_factor = delta.wanted_replicas.max(delta.replicas);
         if let Some(roster) = &delta.roster {
             next.roster = roster.clone();
         }

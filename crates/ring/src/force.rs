@@ -43,7 +43,7 @@ impl Layout {
     /// Returns a cluster layout without the members `lost`, with a higher generation so that it overrides
     /// older layouts without a majority vote.
     ///
-    /// N is capped at the number of remaining members. Takes O(partitions) time.
+    /// N is capped at the number of remaining members, and the wanted N stays. Takes O(partitions) time.
     ///
     /// # Errors
     /// Returns [`LayoutError`] if no members remain.
@@ -74,6 +74,7 @@ mod tests {
         let DataLossEstimate { lost: lost_partitions, quorum_lost } = before.estimate_data_loss(&lost);
         let layout = before.force_recover(&lost).expect("two members remain");
         assert_eq!((layout.id(), layout.replication_factor()), (LayoutId::new(2, before.version() + 1), 2));
+        assert_eq!(layout.wanted_replication_factor(), 3);
         assert!(lost.iter().all(|id| layout.is_removed(*id)) && layout.id() > before.id());
         for partition in layout.partitions() {
             let lost_here = before.read_owners(partition).filter(|id| lost.contains(id)).count();

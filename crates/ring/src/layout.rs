@@ -106,6 +106,7 @@ pub struct Layout {
     pub(crate) depth: u8,
     pub(crate) splits: u8,
     pub(crate) replication_factor: u8,
+    pub(crate) wanted_replication_factor: u8,
     pub(crate) roster: Roster,
     /// The owner assignment and epoch of every partition, indexed by hash prefix.
     pub(crate) partitions: Vec<PartitionEntry>,
@@ -180,7 +181,17 @@ impl Layout {
         let partitions = owner_indices.chunks(per_partition).map(make_entry).collect::<Result<_, _>>()?;
         let roster = Roster { members, ..Roster::default() };
         let (id, cluster_version) = (LayoutId::new(1, version), ClusterVersion::FIRST.0);
-        Self { id, cluster_version, depth, splits: 0, replication_factor, roster, partitions }.validate()
+        Self {
+            id,
+            cluster_version,
+            depth,
+            splits: 0,
+            replication_factor,
+            wanted_replication_factor: replication_factor,
+            roster,
+            partitions,
+        }
+        .validate()
     }
 
     /// Raises the cluster version of a new cluster's first layout to `version`. A lower version has no effect.
@@ -198,7 +209,7 @@ impl Layout {
         if self.depth > MAX_DEPTH || self.splits > MAX_SPLITS.min(self.depth) {
             return Err(LayoutError::Depth);
         }
-        if self.replication_factor == 0
+        if !(1..=self.wanted_replication_factor).contains(&self.replication_factor)
             || members.is_empty()
             || members.len() + removed.len() > usize::from(u16::MAX)
             || self.partitions.len() != 1 << self.depth
@@ -273,6 +284,13 @@ impl Layout {
     #[must_use]
     pub const fn replication_factor(&self) -> u8 {
         self.replication_factor
+    }
+
+    /// Returns the N that the operator has set. It exceeds the [effective N](Self::replication_factor) after so many members
+    /// were lost that fewer remain.
+    #[must_use]
+    pub const fn wanted_replication_factor(&self) -> u8 {
+        self.wanted_replication_factor
     }
 
     /// Returns the members, sorted by ID.

@@ -84,6 +84,8 @@ pub struct PlanView {
     pub changes: Vec<PlanChange>,
     /// The replication factor N before and after the staged layout changes.
     pub replicas: (u8, u8),
+    /// The wanted N after the staged layout changes.
+    pub wanted_replicas: u8,
     /// The partition count before and after the staged layout changes.
     pub partition_count: (u32, u32),
     /// The cluster version before and after the staged layout changes.
@@ -148,11 +150,8 @@ pub enum PlanError {
          `gramme plan commit --id ID` or `gramme plan abort` first"
     )]
     AlreadyStaged,
-    /// A layout change names a node that is not a member, or that the staged changes already remove. Nothing
-    /// was changed.
-    #[error(
-        "{0} is not a member of the cluster, or the staged plan already removes it; see `gramme plan show`"
-    )]
+    /// A layout change names a node that is not a member. Nothing was changed.
+    #[error("{0} is not a member of the cluster; see `gramme status`")]
     NotMember(NodeId),
     /// A node to be added has not joined the cluster. Nothing was changed.
     #[error("{0} has not joined the cluster, so its address is unknown")]
@@ -160,7 +159,7 @@ pub enum PlanError {
     /// A member or a node to be added is unreachable. Nothing was changed.
     #[error(
         "{0} is unreachable; start it. If it is permanently lost, also stage `gramme plan force-remove \
-         {0}`, after any `gramme plan replace {0} NEW`, and commit again"
+         {0}`, and commit again"
     )]
     NodeUnreachable(NodeId),
     /// A node to be force-removed is reachable, or was until recently. Nothing was changed.

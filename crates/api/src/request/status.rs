@@ -37,6 +37,10 @@ pub struct ClusterStatus {
     pub time: ClusterTime,
     /// The replication factor N.
     pub replicas: u8,
+    /// The N that the operator has set.
+    pub wanted_replicas: u8,
+    /// The number of partitions with fewer than N owners.
+    pub partitions_below_n: usize,
     /// The read quorum R of the default bucket type.
     pub r: Quorum,
     /// The write quorum W of the default bucket type.

@@ -74,6 +74,74 @@ fn removed_node_sends_its_clients_away_before_it_exits() -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Returns the commands that `gramme status` advises for a health check, once it reports that check.
+fn advised_commands(cluster: &TestCluster, code: &str) -> anyhow::Result<Vec<String>> {
+    let mut check = None;
+    wait_for(code, || {
+        let output = cluster.command().arg("status").output().map(|output| output.stdout).unwrap_or_default();
+        check = String::from_utf8_lossy(&output).lines().find(|line| line.contains(code)).map(str::to_owned);
+        check.is_some()
+    })?;
+    let check = check.unwrap_or_default();
+    Ok(check.split('`').filter_map(|part| part.strip_prefix("gramme ")).map(str::to_owned).collect())
+}
+
+/// Runs commands that stage and commit a plan.
+fn run_plan(cluster: &TestCluster, commands: &[impl AsRef<str>]) -> anyhow::Result<()> {
+    let mut output = String::new();
+    for command in commands {
+        let command = command.as_ref().replace("ID", plan_id(&output).unwrap_or_default());
+        output = cluster.run(&Vec::from_iter(command.split(' ')))?;
+    }
+    cluster.wait_until_stable()
+}
+
+fn lose_third_node(cluster: &mut TestCluster) -> anyhow::Result<()> {
+    cluster.kill(2)?;
+    std::fs::remove_dir_all(cluster.node_dir(2))?;
+    cluster.forget_node(2);
+    cluster.http(0).wait_until_peers_down(1)
+}
+
+#[test]
+fn replacing_one_of_three_nodes_keeps_n_zone_and_weight() -> anyhow::Result<()> {
+    supervise!();
+    let mut cluster = TestCluster::start(3)?;
+    run_plan(&cluster, &["plan set-weight n3 150", "plan commit --id ID"])?;
+    cluster.run(&["put", "--type", "strict", "locks/a", "ann"])?;
+    lose_third_node(&mut cluster)?;
+    // The new node has the same name, as in Kubernetes.
+    cluster.join_node()?;
+    run_plan(&cluster, &advised_commands(&cluster, "node-unassigned")?)?;
+    let ring = cluster.http(0).ring()?;
+    let id = cluster.node_id(2)?;
+    let new = ring.members.iter().find(|member| member.id == id).context("the node is not a member")?;
+    ensure!((ring.n, ring.members.len(), new.zone.as_str(), new.weight) == (3, 3, "zone3", 150), "{ring:?}");
+
+    cluster.run(&["status", "--wait"])?;
+    cluster.stop(1, Signal::TERM)?;
+    ensure!(cluster.run(&["get", "--type", "strict", "locks/a"])?.trim() == "ann");
+    Ok(())
+}
+
+#[test]
+fn n_returns_when_node_is_added_after_loss() -> anyhow::Result<()> {
+    supervise!();
+    let mut cluster = TestCluster::start(3)?;
+    lose_third_node(&mut cluster)?;
+    run_plan(&cluster, &["plan force-remove n3", "plan commit --id ID"])?;
+    cluster.run(&["status", "--wait"])?;
+    let advice = advised_commands(&cluster, "WARNING too-few-replicas")?;
+    cluster.join_node()?;
+    run_plan(&cluster, &[&advice[0].replace("NODE", "n3"), &advice[1]])?;
+    let status = cluster.run(&["status", "--wait"])?;
+    ensure!(
+        cluster.http(0).ring()?.n == 3 && !status.contains("too-few-replicas") && status.contains("zone2"),
+        "{status}"
+    );
+    Ok(())
+}
+
 fn grow_and_shrink(cluster: &mut TestCluster, load: &Load) -> anyhow::Result<()> {
     pause_transfers(&cluster.http(0), true)?;
     add_node(cluster)?;

@@ -301,7 +301,7 @@ fn validate_change(local: &ShardContext<'_>, change: &PlanChange) -> Option<Plan
             Some(PlanError::NodeStillAlive(*removed))
         }
         // A force-removal can lower N too, but must always be possible.
-        &PlanChange::Replicas(replicas) if replicas < layout.replication_factor() => {
+        &PlanChange::Replicas(replicas) if replicas < layout.wanted_replication_factor() => {
             cluster.buckets.all_overrides().into_iter().find_map(|(scope, patch)| {
                 Some(PlanError::QuorumTooLarge { scope, property: patch.quorum_above(replicas)?, replicas })
             })
@@ -353,6 +353,7 @@ fn prepare_cancel(local: &ShardContext<'_>) -> Result<StagedPlan, PlanError> {
 /// The cluster membership and partition ownership that would result from an operator's proposed changes.
 struct Target {
     roster: Roster,
+    wanted_replicas: u8,
     layout: Layout,
     zone_imbalanced: usize,
 }
@@ -364,28 +365,53 @@ impl Target {
             return Ok(Self::unchanged(layout));
         }
         let (mut roster, mut previous) = (layout.roster().clone(), layout.clone());
-        let mut replicas = layout.replication_factor();
+        let mut new_replicas = None;
         for change in changes {
-            apply(change, &mut roster, &mut previous, &mut replicas)?;
+            apply(change, &mut roster, &mut previous, &mut new_replicas)?;
         }
+        // This comes last, so that a lost node can be replaced before or after its removal is staged.
+        let lost: BTreeSet<NodeId> = changes.iter().filter_map(PlanChange::force_removed_node).collect();
+        if !lost.is_empty() {
+            roster = roster.without(&lost);
+        }
+        let wanted_replicas = new_replicas.unwrap_or(layout.wanted_replication_factor());
+        let remaining_replicas = limit_replicas(layout.replication_factor(), &layout.roster().without(&lost));
+        let replicas = match new_replicas {
+            Some(replicas) => replicas,
+            // Such a plan adds no owners.
+            None if only_force_removes(changes) => remaining_replicas,
+            // Only lost nodes lower N. If other changes leave too few members, the placement fails.
+            None => limit_replicas(wanted_replicas, &roster).max(remaining_replicas),
+        };
         roster.members.sort_by_key(|member| member.id);
         roster.leaving.sort_unstable();
         let depth = layout.depth();
         let members: Vec<Member> = roster.members.iter().map(|member| roster.as_planned(member)).collect();
         let request = PlanRequest::new(&members, replicas, depth).with_previous(Some(&previous));
         let PlanOutput { layout, zone_imbalanced, .. } = plan(&request)?;
-        Ok(Self { roster, layout, zone_imbalanced: zone_imbalanced.len() })
+        Ok(Self { roster, wanted_replicas, layout, zone_imbalanced: zone_imbalanced.len() })
     }
 
     fn unchanged(layout: &Layout) -> Self {
-        Self { roster: layout.roster().clone(), layout: layout.clone(), zone_imbalanced: 0 }
+        Self {
+            roster: layout.roster().clone(),
+            wanted_replicas: layout.wanted_replication_factor(),
+            layout: layout.clone(),
+            zone_imbalanced: 0,
+        }
     }
+}
+
+/// Limits a number of replicas to the number of members that may own partitions.
+fn limit_replicas(replicas: u8, roster: &Roster) -> u8 {
+    roster.eligible_member_count().min(replicas.into()) as u8
 }
 
 fn delta_to(layout: &Layout, target: &Target) -> LayoutDelta {
     let roster = (target.roster != *layout.roster()).then(|| target.roster.clone());
     LayoutDelta {
         replicas: target.layout.replication_factor(),
+        wanted_replicas: target.wanted_replicas,
         roster,
         changes: layout.changes_to(&target.layout),
         ..layout.empty_delta()
@@ -439,15 +465,11 @@ fn apply(
     change: &PlanChange,
     roster: &mut Roster,
     previous: &mut Layout,
-    replicas: &mut u8,
+    replicas: &mut Option<u8>,
 ) -> Result<(), PlanError> {
     match change {
         PlanChange::Add(member) => add(roster, member.clone())?,
         PlanChange::Remove(node) => leave(roster, *node)?,
-        PlanChange::ForceRemove(node) => {
-            *roster = roster.without(&[*node].into());
-            *replicas = roster.eligible_member_count().min((*replicas).into()) as u8;
-        }
         PlanChange::Revoke(client) => *roster = roster.without(&[*client].into()),
         PlanChange::Replace { old, new } => {
             let Member { weight, zone, .. } = member(roster, *old)?.clone();
@@ -460,8 +482,8 @@ fn apply(
             roster.leaving.retain(|leaving| leaving != node);
         }
         PlanChange::Zone(node, zone) => member(roster, *node)?.zone.clone_from(zone),
-        PlanChange::Replicas(count) => *replicas = *count,
-        PlanChange::Split | PlanChange::Upgrade => {}
+        PlanChange::Replicas(count) => *replicas = Some(*count),
+        PlanChange::ForceRemove(_) | PlanChange::Split | PlanChange::Upgrade => {}
     }
     Ok(())
 }
@@ -555,6 +577,7 @@ fn view(local: &ShardContext<'_>, changes: Vec<PlanChange>, target: &Target) -> 
     PlanView {
         layout: layout.id(),
         replicas: (layout.replication_factor(), target.layout.replication_factor()),
+        wanted_replicas: target.wanted_replicas,
         partition_count: (1 << layout.depth(), 1 << (layout.depth() + u8::from(is_split))),
         cluster_version: (layout.cluster_version(), layout.cluster_version()),
         nodes: target.roster.members.iter().map(plan_node).collect(),

@@ -134,6 +134,32 @@ fn force_remove_requires_member_to_be_down() {
     assert!(view.quorum_lost > 0 && view.lost == 0, "{view:?}");
 }
 
+#[test]
+fn only_lost_nodes_lower_n_and_their_successors_raise_it() {
+    const NEW: NodeId = NodeId(9);
+    let mut harness = harness(3);
+    let admit = ClientRequest::AddJoinedNode { node: NEW, addresses: vec!["127.0.0.1:9".to_owned()] };
+    harness.step(Input::Client { request_id: ClientRequestId(1), request: admit });
+    harness.wait_until_down_except(&[B]);
+    let cases = [
+        (PlanChange::Add(Member::new(NEW)), Some((3, 3))),
+        (PlanChange::Replace { old: C, new: NEW }, Some((3, 3))),
+        (PlanChange::Weight(B, 2), Some((2, 3))),
+        (PlanChange::Replicas(2), Some((2, 2))),
+        (PlanChange::Replicas(3), None),
+        (PlanChange::Remove(B), None),
+        (PlanChange::Weight(B, 0), None),
+    ];
+    for (change, expected) in cases {
+        let mut changes = vec![PlanChange::ForceRemove(C), change];
+        for _ in 0..2 {
+            let view = run(&mut harness, PlanCommand::Preview(changes.clone())).ok();
+            assert_eq!(view.map(|view| (view.replicas.1, view.wanted_replicas)), expected, "{changes:?}");
+            changes.reverse();
+        }
+    }
+}
+
 /// A commit that fails on an isolated node is not retried later, because the error has promised the operator
 /// that nothing was changed.
 #[test]

@@ -103,7 +103,9 @@ impl LayoutFile {
             return Err(missing_nodes_error(&missing.join(", "), &unlisted, names));
         }
         changes.extend(unlisted.into_iter().map(|id| Change::Remove { node: id.to_owned() }));
-        changes.extend((ring.n != self.replicas).then_some(Change::SetReplicas { n: self.replicas }));
+        if ring.n != self.replicas || ring.wanted_n != self.replicas {
+            changes.push(Change::SetReplicas { n: self.replicas });
+        }
         Ok(changes)
     }
 }
@@ -140,7 +142,7 @@ fn find_node<'a>(name: &str, ring: &'a RingResponse, names: &NodeNames) -> anyho
     if ids.len() > 1 {
         let message = format!(
             "several nodes are named {name} ({}); nothing was changed. List the one that stays by its ID. If the \
-             other is permanently lost, remove it with `gramme plan force-remove`",
+             other is permanently lost, replace it as `gramme status` describes",
             ids.join(", ")
         );
         return Err(exit_error(REJECTED, message));
@@ -205,6 +207,7 @@ mod tests {
             generation: 1,
             version: 1,
             n: 1,
+            wanted_n: 1,
             partitions: 64,
             partitions_transferring: 0,
             members: ["a", "b", "c"].map(member).into(),

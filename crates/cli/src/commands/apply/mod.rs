@@ -88,7 +88,7 @@ fn attempt(
         }
         changes.push(Change::SetReplicas { n: ring.n });
     }
-    let options = missing_options(args, &changes, ring.n, names);
+    let options = missing_options(args, &changes, ring.wanted_n, names);
     if !options.is_empty() {
         return Ok(Outcome::Unconfirmed { view: preview(client, changes)?, options });
     }
