@@ -66,7 +66,14 @@ impl ClusterFile {
     pub(crate) fn last_path() -> anyhow::Result<PathBuf> {
         let record = last_record_path().ok_or_else(no_cluster)?;
         let path = fs::read_to_string(&record).map_err(|_| no_cluster())?;
-        let path = PathBuf::from(path.trim());
+        Self::check_recorded(PathBuf::from(path.trim()), &[rustix::process::geteuid().as_raw(), 0])
+    }
+
+    /// Returns `path` if its cluster is running, and belongs to one of the `trusted_users`.
+    fn check_recorded(path: PathBuf, trusted_users: &[u32]) -> anyhow::Result<PathBuf> {
+        let is_trusted = |path: &Path| {
+            fs::symlink_metadata(path).is_ok_and(|metadata| trusted_users.contains(&metadata.uid()))
+        };
         let directory = path.parent().filter(|directory| directory.exists()).ok_or_else(no_cluster)?;
         // Another user can recreate a deleted temporary directory, and would then receive the secret.
         if !is_trusted(directory) || !is_trusted(&path) {
@@ -82,12 +89,6 @@ impl ClusterFile {
         }
         Ok(path)
     }
-}
-
-/// Returns `true` if `path` belongs to the current user or to root. Does not follow a symbolic link.
-fn is_trusted(path: &Path) -> bool {
-    let trusted_users = [rustix::process::geteuid().as_raw(), 0];
-    fs::symlink_metadata(path).is_ok_and(|metadata| trusted_users.contains(&metadata.uid()))
 }
 
 /// Returns `true` if a `gramme dev` process is running the cluster in `directory`.
@@ -126,5 +127,22 @@ pub(crate) fn clear_last(path: &Path) {
     {
         // If the record cannot be deleted, the next command reports that the cluster is not running.
         let _ = fs::remove_file(record);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn cluster_of_another_user_is_not_used() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let path = directory.path().join("cluster.json");
+        fs::write(&path, "{}").expect("a file");
+        let lock = File::create(directory.path().join(LOCK_FILE)).expect("a file");
+        lock.lock().expect("a lock");
+        let owner = rustix::process::geteuid().as_raw();
+        assert!(ClusterFile::check_recorded(path.clone(), &[owner]).is_ok());
+        assert!(ClusterFile::check_recorded(path, &[owner + 1]).is_err());
     }
 }

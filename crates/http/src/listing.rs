@@ -7,12 +7,13 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::Duration;
 
 use axum_core::body::Body;
 use axum_core::response::Response;
 use bytes::Bytes;
 use gramme_admin::sanitize::encode_segment;
-use gramme_api::{ClientListKeys, StrictKeys};
+use gramme_api::{ClientListKeys, REDIS_DATABASES, StrictKeys};
 use gramme_object::{GROUPED_TYPE, Key, Precondition, STRICT_TYPE, limits};
 use gramme_quorum::GetError;
 use gramme_runtime::driver::Handle;
@@ -63,6 +64,20 @@ pub(crate) async fn keys(
                 "wait: a listing cannot wait; omit `keys` to watch a page of a key group",
             ));
         }
+        Some("any") if is_paged || !params.prefix.is_empty() => {
+            return Err(HttpError::bad_request(
+                "bad-parameter",
+                "keys=any accepts only the parameter `timeout`",
+            ));
+        }
+        Some("any") => {
+            Key::new(&bucket.bucket_type, &bucket.bucket, b"-")?;
+            let search = any_key(handle, &bucket.bucket_type, Some(&bucket.bucket), params.get.timeout_ms);
+            let result =
+                tokio::time::timeout(Duration::from_millis(params.get.timeout_ms.into()), search).await;
+            let key = result.unwrap_or(Err(RequestError::Get(GetError::Overloaded)))?;
+            return Ok(json_response(ListingWriter::new(false).chunk(key.as_slice(), true).into()));
+        }
         Some("true") => false,
         // In HTTP/1.0, closing the connection ends the body, so a client could not distinguish an interrupted
         // stream from a complete one.
@@ -77,7 +92,6 @@ pub(crate) async fn keys(
         }
     };
     Key::new(&bucket.bucket_type, &bucket.bucket, b"-")?;
-    let (bucket_type, name) = (bucket.bucket_type.clone(), Some(bucket.bucket.clone().into()));
     let source = match range_query(bucket, &Params { limit: Some(limits::MAX_PAGE_KEYS), ..params.clone() }) {
         _ if params.limit.is_some() => {
             return Err(HttpError::bad_request(
@@ -87,21 +101,7 @@ pub(crate) async fn keys(
         }
         Ok(page) => Source::Group(page),
         Err(error) if is_paged => return Err(error),
-        Err(_) => {
-            let patterns =
-                handle.shared.strict_keys_for(&bucket_type, &bucket.bucket).map_err(RequestError::Get)?;
-            let timeout_ms = params.get.timeout_ms;
-            Source::All {
-                query: ClientListKeys {
-                    bucket_type,
-                    bucket: name,
-                    after: None,
-                    limit: PAGE_ROWS,
-                    timeout_ms,
-                },
-                patterns: patterns.filter(|patterns| patterns.of_bucket(&bucket.bucket).is_some()),
-            }
-        }
+        Err(_) => Source::all(handle, &bucket.bucket_type, Some(&bucket.bucket), params.get.timeout_ms)?,
     };
     let (handle, mut writer) = (handle.clone(), ListingWriter::new(is_stream));
     // Read the first page before responding, so that an error can still set the status.
@@ -120,6 +120,25 @@ pub(crate) async fn keys(
         }
     });
     Ok(json_response(Body::new(body)))
+}
+
+/// Returns a key that the user may read in a bucket or a whole bucket type, if there is one. This can read all data if there
+/// is none. `timeout_ms` applies to each page.
+pub(crate) async fn any_key(
+    handle: &Handle,
+    bucket_type: &str,
+    bucket: Option<&[u8]>,
+    timeout_ms: u32,
+) -> Result<Option<Key>, RequestError> {
+    let mut next = Some(Source::all(handle, bucket_type, bucket, timeout_ms)?);
+    while let Some(source) = next {
+        let (keys, rest) = source.read(handle).await?;
+        if let Some(key) = keys.into_iter().find(|key| crate::admin::may_read(handle, key.bucket())) {
+            return Ok(Some(key));
+        }
+        next = rest;
+    }
+    Ok(None)
 }
 
 /// The request that fetches the next page of a key listing.
@@ -141,6 +160,27 @@ struct Chunk {
 }
 
 impl Source {
+    fn all(
+        handle: &Handle,
+        bucket_type: &str,
+        bucket: Option<&[u8]>,
+        timeout_ms: u32,
+    ) -> Result<Self, RequestError> {
+        let mut patterns = None;
+        if let Some(bucket) = bucket {
+            let all = handle.shared.strict_keys_for(bucket_type, bucket).map_err(RequestError::Get)?;
+            patterns = all.filter(|all| all.of_bucket(bucket).is_some());
+        }
+        let query = ClientListKeys {
+            bucket_type: bucket_type.to_owned(),
+            bucket: bucket.map(Bytes::copy_from_slice),
+            after: None,
+            limit: PAGE_ROWS,
+            timeout_ms,
+        };
+        Ok(Self::All { query, patterns })
+    }
+
     /// Reads a page and encodes its keys that start with `prefix`. Returns the chunk and the next request.
     async fn read_chunk(
         self,
@@ -347,6 +387,18 @@ pub(crate) async fn buckets(
         keys.after = page.next;
         if keys.after.is_none() {
             break;
+        }
+    }
+    // A database may have only strict keys.
+    for database in REDIS_DATABASES.map(str::as_bytes) {
+        let patterns =
+            handle.shared.strict_keys_for(&keys.bucket_type, database).map_err(RequestError::Get)?;
+        if patterns.is_some_and(|patterns| patterns.of_bucket(database).is_some())
+            && !names.contains(database)
+            && crate::admin::may_read(handle, database)
+            && any_key(handle, &keys.bucket_type, Some(database), timeout_ms).await?.is_some()
+        {
+            names.insert(database.to_vec());
         }
     }
     let names: Vec<_> = names.iter().map(|name| text(name)).collect();

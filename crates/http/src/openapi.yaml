@@ -88,7 +88,7 @@ paths:
       tags: [buckets]
       summary: List the keys of a bucket. This scans all data in the cluster
       parameters:
-        - { name: keys, in: query, required: true, schema: { enum: ["true", stream] } }
+        - { name: keys, in: query, required: true, schema: { enum: ["true", stream, any] } }
         - { name: prefix, in: query, schema: { type: string } }
         - { $ref: "#/components/parameters/timeout" }
       responses:

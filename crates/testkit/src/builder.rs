@@ -246,7 +246,10 @@ impl TestCluster {
         }
         let add = |at: usize| {
             let id = self.node_id(at)?;
-            self.http(at).wait_until_ready()?;
+            // A node that replaces a lost one never sees all members.
+            if self.http(0).status()?.nodes.iter().all(|node| node.state != NodeState::Down) {
+                self.http(at).wait_until_ready()?;
+            }
             self.http(0).wait_for_status("the first node sees the new node", |status| {
                 status.unassigned_nodes.iter().any(|node| node.id == id && node.state == NodeState::Alive)
             })?;

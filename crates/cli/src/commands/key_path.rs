@@ -5,9 +5,11 @@ use gramme_config::exit::{USAGE, exit_error};
 use gramme_object::{BucketType, REDIS_DATABASES, STRICT_TYPE};
 
 use crate::cli::{BucketKey, KeyArgs, KeyName, TypeArg};
+use crate::commands::keys::Listing;
 use crate::http_client::{HttpClient, HttpRequest};
+use crate::logging::print_stderr;
 
-/// The timeout for looking up a key in another bucket type, in milliseconds.
+/// The timeout for looking up a name in one bucket type, in milliseconds. A command must not depend on other keys' quorums.
 const LOOKUP_TIMEOUT_MS: u32 = 500;
 
 pub(crate) fn explain_path(name: &KeyName) -> String {
@@ -28,48 +30,77 @@ pub(crate) fn key_request(args: &KeyArgs) -> String {
     format!("{path}?timeout={}{hidden}{sloppy}{zones}", args.timeout)
 }
 
-/// Returns whether a key has a value, or `None` if the lookup fails. A command must not depend on other keys' quorums.
-fn exists(client: &HttpClient, bucket_type: BucketType, path: &BucketKey) -> Option<bool> {
+/// The result of looking up a key.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Lookup {
+    Found,
+    /// The key has no value, or the user cannot mean it, because it is invalid or forbidden.
+    Absent,
+    Failed,
+}
+
+fn look_up(client: &HttpClient, bucket_type: BucketType, path: &BucketKey) -> Lookup {
     let may_be_strict = bucket_type.includes(STRICT_TYPE, path.bucket.as_bytes());
     let quorum = if may_be_strict { "" } else { "&r=1" };
     let path = format!(
         "{}?timeout={LOOKUP_TIMEOUT_MS}{quorum}",
         key_path(TypeArg { given: Some(bucket_type) }, path)
     );
-    match client.send(&HttpRequest { method: "GET", path, ..HttpRequest::default() }).ok()?.status {
-        200 | 300 => Some(true),
-        404 => Some(false),
-        _ => None,
+    // The response then has no body.
+    let headers = vec![("if-none-match", "*".to_owned())];
+    match client
+        .send(&HttpRequest { method: "GET", path, headers, body: Vec::new() })
+        .map(|response| response.status)
+    {
+        Ok(200 | 300 | 304) => Lookup::Found,
+        Ok(400..=404) => Lookup::Absent,
+        _ => Lookup::Failed,
     }
+}
+
+/// Returns the types that do not belong to a bucket that is named without a type.
+fn other_types(bucket: &str) -> impl Iterator<Item = BucketType> {
+    let implied = BucketType::implied_by(bucket.as_bytes());
+    BucketType::ALL.iter().copied().filter(move |other| !implied.includes(other.name(), bucket.as_bytes()))
+}
+
+fn forgotten_type_error(name: &str, other: BucketType, implied: BucketType) -> anyhow::Error {
+    let message = format!(
+        "{name} was found in the bucket type `{other}`, but not in `{implied}`; nothing was changed. Add --type {other} or \
+         --type {implied}"
+    );
+    exit_error(USAGE, message)
 }
 
 /// Fails if `name` was given without a type, and has a value only in another type.
 pub(crate) fn check_other_types(client: &HttpClient, name: &KeyName) -> anyhow::Result<()> {
-    let implied = name.bucket_type();
-    if !is_untyped_and_absent(client, name) {
-        return Ok(());
-    }
-    for &other in BucketType::ALL {
-        if !implied.includes(other.name(), name.path.bucket.as_bytes())
-            && exists(client, other, &name.path) == Some(true)
-        {
-            let message = format!(
-                "{name} exists in the bucket type `{other}`, but not in `{implied}`; nothing was changed. Add --type {other} \
-                 or --type {implied}"
-            );
-            return Err(exit_error(USAGE, message));
-        }
+    if is_untyped_and_absent(client, name) {
+        search_other_types(client, name)?;
     }
     Ok(())
 }
 
-/// Fails if `name` was given without a type and has no value, but all of it is the name of a key in Redis database 0.
-pub(crate) fn check_redis_name(client: &HttpClient, name: &KeyName) -> anyhow::Result<()> {
-    let in_database = BucketKey { bucket: REDIS_DATABASES[0].to_owned(), key: name.path.to_string() };
-    if is_untyped_and_absent(client, name) && exists(client, BucketType::Redis, &in_database) == Some(true) {
+/// Checks the name of a key to delete like [`check_other_types`]. Also fails if all of it names a key of Redis database 0.
+///
+/// For each new key of a put, that lookup would add a denial to the audit log if the user may not read the database.
+pub(crate) fn check_deleted_name(client: &HttpClient, name: &KeyName) -> anyhow::Result<()> {
+    if !is_untyped_and_absent(client, name) {
+        return Ok(());
+    }
+    let in_other_types = search_other_types(client, name)?;
+    let redis_key = BucketKey { bucket: REDIS_DATABASES[0].to_owned(), key: name.path.to_string() };
+    let in_database = look_up(client, BucketType::Redis, &redis_key);
+    if in_database == Lookup::Found {
         let message =
-            format!("{name} is a key of Redis database 0; nothing was changed. Name it as {in_database}");
+            format!("{name} is a key of Redis database 0; nothing was changed. Name it as {redis_key}");
         return Err(exit_error(USAGE, message));
+    }
+    if in_other_types == Lookup::Failed || in_database == Lookup::Failed {
+        print_stderr(&format!(
+            "gramme: {name} was not found in the bucket type `{}`, and the other types could not be checked; if it has \
+             another type, repeat the command with --type",
+            name.bucket_type()
+        ));
     }
     Ok(())
 }
@@ -77,5 +108,36 @@ pub(crate) fn check_redis_name(client: &HttpClient, name: &KeyName) -> anyhow::R
 fn is_untyped_and_absent(client: &HttpClient, name: &KeyName) -> bool {
     name.type_arg.given.is_none()
         && !name.hidden
-        && exists(client, name.bucket_type(), &name.path) == Some(false)
+        && look_up(client, name.bucket_type(), &name.path) == Lookup::Absent
+}
+
+/// Fails if the key is found in another type.
+fn search_other_types(client: &HttpClient, name: &KeyName) -> anyhow::Result<Lookup> {
+    let mut result = Lookup::Absent;
+    for other in other_types(&name.path.bucket) {
+        match look_up(client, other, &name.path) {
+            Lookup::Found => return Err(forgotten_type_error(&name.to_string(), other, name.bucket_type())),
+            Lookup::Failed => result = Lookup::Failed,
+            Lookup::Absent => {}
+        }
+    }
+    Ok(result)
+}
+
+/// Fails if `bucket` was given without a type, and a short search finds its keys only in another type.
+pub(crate) fn check_bucket_type(client: &HttpClient, type_arg: TypeArg, bucket: &str) -> anyhow::Result<()> {
+    let has_keys = |bucket_type: &BucketType| {
+        let path = TypeArg { given: Some(*bucket_type) }.path(bucket);
+        let listing =
+            client.get_json::<Listing>(&format!("{path}/keys?keys=any&timeout={LOOKUP_TIMEOUT_MS}"));
+        listing.is_ok_and(|listing| !listing.keys.is_empty())
+    };
+    let implied = type_arg.of(bucket);
+    if type_arg.given.is_none()
+        && !has_keys(&implied)
+        && let Some(other) = other_types(bucket).find(has_keys)
+    {
+        return Err(forgotten_type_error(&format!("the bucket '{bucket}'"), other, implied));
+    }
+    Ok(())
 }

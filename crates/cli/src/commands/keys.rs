@@ -11,12 +11,13 @@ use serde::de::DeserializeOwned;
 
 use crate::cli::KeysArgs;
 use crate::commands::get::write_stdout;
+use crate::commands::key_path::check_bucket_type;
 use crate::http_client::{HttpClient, HttpRequest};
 use crate::logging;
 
 #[derive(Deserialize)]
-struct Listing {
-    keys: Vec<String>,
+pub(super) struct Listing {
+    pub(super) keys: Vec<String>,
 }
 
 #[derive(Deserialize)]
@@ -64,6 +65,7 @@ pub(crate) fn run(args: &KeysArgs) -> anyhow::Result<()> {
         keys.len()
     };
     if count == 0 {
+        check_bucket_type(&client, args.type_arg, &args.bucket)?;
         logging::print_stderr(&format!(
             "gramme: no matching keys in bucket '{}' of type {}",
             args.bucket,

@@ -8,7 +8,7 @@ use gramme_object::BucketType;
 
 use crate::cli::{DeleteArgs, KeyArgs, PutArgs, TouchArgs, WriteArgs};
 use crate::commands::get::read;
-use crate::commands::key_path::{check_other_types, check_redis_name, key_request};
+use crate::commands::key_path::{check_deleted_name, check_other_types, key_request};
 use crate::http_client::{HttpClient, HttpRequest};
 
 pub(crate) fn run(args: &PutArgs) -> anyhow::Result<()> {
@@ -65,10 +65,10 @@ fn write(
     let client = HttpClient::new(&key.endpoint, Duration::from_millis(key.timeout.into()))?;
     // A context is valid only for the key that was read.
     if write.context.is_none() {
-        check_other_types(&client, &key.name)?;
-        // For every new key, this would add a denial to the audit log if the user may not read the database.
         if method == "DELETE" {
-            check_redis_name(&client, &key.name)?;
+            check_deleted_name(&client, &key.name)?;
+        } else {
+            check_other_types(&client, &key.name)?;
         }
     }
     let context = match (&write.context, write.blind) {

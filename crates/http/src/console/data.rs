@@ -1,17 +1,20 @@
 //! The data page, which leads from bucket types and Redis databases to buckets and keys.
 //!
-//! Its first view reads no data, so that only a deliberate click starts a listing.
+//! Its first view searches only briefly for one key behind each link, so that only a deliberate click starts a long listing.
 
 use std::time::Duration;
 
+use futures_util::future::join;
 use gramme_admin::status::StatusResponse;
 use gramme_api::{ClientRequest, ClusterStatus, Cursor, REDIS_DATABASES, Response, Scope, StrictKeys};
 use gramme_config::time::format_duration;
 use gramme_object::{Key, REDIS_TYPE, STRICT_TYPE};
+use gramme_quorum::DEFAULT_TIMEOUT_MS;
 use gramme_ring::KeyHash;
 use gramme_runtime::driver::Handle;
 use hyper::http::request::Parts;
 use maud::{Markup, html};
+use tokio::time::Instant;
 
 use super::location::{BUCKET_TYPES, Location};
 use super::scan::{self, Listing};
@@ -20,6 +23,11 @@ use crate::admin::may_read;
 use crate::auth;
 use crate::context::RequestContext;
 use crate::error::HttpError;
+use crate::listing::any_key;
+
+/// The time for which the first view searches for keys behind one link, and behind all.
+const LINK_SEARCH_TIME: Duration = Duration::from_millis(400);
+const HOME_SEARCH_TIME: Duration = Duration::from_millis(1_500);
 
 pub(super) async fn render(
     context: &RequestContext,
@@ -33,7 +41,7 @@ pub(super) async fn render(
         auth::check_read(context, parts, bucket).await?;
     }
     let content = match &location {
-        Location::Home => home(handle),
+        Location::Home => home(handle).await,
         Location::Find(input) => find::render(context, handle, parts, input, status).await?,
         Location::Buckets { bucket_type, start } => {
             buckets(bucket_type, *start, scan::buckets(handle, bucket_type, *start).await?)
@@ -96,25 +104,42 @@ async fn properties(handle: &Handle, bucket_type: &str, bucket: &[u8], replicas:
     }
 }
 
-fn home(handle: &Handle) -> Markup {
-    let databases: Vec<&str> =
+async fn home(handle: &Handle) -> Markup {
+    let deadline = Instant::now() + HOME_SEARCH_TIME;
+    let names: Vec<&str> =
         REDIS_DATABASES.into_iter().filter(|name| may_read(handle, name.as_bytes())).collect();
-    html! {
-        @if !databases.is_empty() {
-            section {
-                h2 { "Redis databases" }
-                ul.databases { @for name in databases {
-                    li { a href=(Location::keys(REDIS_TYPE, name.as_bytes(), &[]).href()) { (name) } }
-                } }
-            }
-        }
-        section {
-            h2 { "Bucket types" }
-            dl.facts { @for (name, description) in BUCKET_TYPES {
-                dt { a href=(Location::buckets(name).href()) { (name) } }
-                dd { (description) }
+    let databases = async {
+        html! { @for name in &names {
+            li { a href=(Location::keys(REDIS_TYPE, name.as_bytes(), &[]).href()) {
+                (name) br; (usage(handle, REDIS_TYPE, Some(name.as_bytes()), deadline).await)
             } }
+        } }
+    };
+    let types = async {
+        html! { @for (name, description) in BUCKET_TYPES {
+            dt { a href=(Location::buckets(name).href()) { (name) } " " (usage(handle, name, None, deadline).await) }
+            dd { (description) }
+        } }
+    };
+    let (databases, types) = join(databases, types).await;
+    html! {
+        @if !names.is_empty() {
+            section { h2 { "Redis databases" } ul.databases { (databases) } }
         }
+        section { h2 { "Bucket types" } dl.facts { (types) } }
+    }
+}
+
+/// Renders whether a bucket or a bucket type has keys, or nothing if that is not known in time.
+async fn usage(handle: &Handle, bucket_type: &str, bucket: Option<&[u8]>, deadline: Instant) -> Markup {
+    let timeout = LINK_SEARCH_TIME.min(deadline - Instant::now());
+    if timeout.is_zero() {
+        return Markup::default();
+    }
+    match tokio::time::timeout(timeout, any_key(handle, bucket_type, bucket, DEFAULT_TIMEOUT_MS)).await {
+        Ok(Ok(Some(_))) => html! { strong { "has keys" } },
+        Ok(Ok(None)) => html! { small { "empty" } },
+        Ok(Err(_)) | Err(_) => Markup::default(),
     }
 }
 

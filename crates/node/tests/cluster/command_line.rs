@@ -366,3 +366,24 @@ fn bench_measures_any_cluster_in_its_own_bucket() -> anyhow::Result<()> {
     ensure!(exported.lines().count() == 8 && exported.lines().all(is_temporary), "{exported}");
     Ok(())
 }
+
+#[test]
+fn unknown_ca_error_says_how_to_trust_it() -> anyhow::Result<()> {
+    supervise!();
+    let cluster = TestCluster::start(1)?;
+    let endpoint = format!("https://{}", cluster.address(0));
+    let status = |more: &[&str]| {
+        cluster
+            .command()
+            .env_remove("GRAMME_CACERT")
+            .args(["buckets", "--endpoint", &endpoint])
+            .args(more)
+            .output()
+    };
+    let error = String::from_utf8(status(&[])?.stderr)?;
+    ensure!(error.contains("`gramme certificate show-ca`") && error.contains("--cacert"), "{error}");
+    let file = cluster.state.path().join("saved.pem");
+    std::fs::write(&file, cluster.admin(0, &["certificate", "show-ca"])?)?;
+    ensure!(status(&["--cacert", &text(&file)])?.status.success());
+    Ok(())
+}

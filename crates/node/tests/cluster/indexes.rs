@@ -123,11 +123,12 @@ fn irregular_documents_and_strict_keys_are_found_or_named() -> anyhow::Result<()
     supervise!();
     let cluster = TestCluster::start(1)?;
     let mut redis = RawClient::connect(cluster.redis(0))?;
-    redis.expect("HSET s:hidden id 7", ":1|")?;
     run(&cluster, "props 0 strict_keys=s:*")?;
+    run(&cluster, r#"put 0/hidden {"id":7} --type strict"#)?;
     redis.expect("HSET a id 7 rank 1\nHSET s:before id 7\nHSET wrong id 7 rank x", ":2|:1|:2|")?;
     let create = cluster
-        .command(&["index", "create", "0", "by-id", "--field", "id", "--field", "rank:number"])
+        .command()
+        .args(["index", "create", "0", "by-id", "--field", "id", "--field", "rank:number"])
         .output()?;
     let warning = String::from_utf8(create.stderr)?;
     ensure!(warning.contains("such as 'wrong'"), "{warning}");

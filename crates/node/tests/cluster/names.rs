@@ -4,7 +4,7 @@ use anyhow::ensure;
 use gramme_client::{BucketType, Client, Config, Error, GetError, PutError};
 use gramme_testkit::programs::text;
 use gramme_testkit::redis::{RawClient, set_strict_keys};
-use gramme_testkit::{TestCluster, supervise};
+use gramme_testkit::{TestCluster, supervise, wait_for};
 
 fn expect(cluster: &TestCluster, command: &str, code: i32, part: &str) -> anyhow::Result<String> {
     crate::backup::expect(cluster, &Vec::from_iter(command.split(' ')), code, part)
@@ -43,12 +43,28 @@ fn commands_reach_keys_of_redis_clients() -> anyhow::Result<()> {
         }
     }
     run("delete 0/lock --hidden", "")?;
+    run("get 0/lock", "ann")?;
     expect(&cluster, "delete 0/session --hidden", 2, "strict_keys")?;
     redis.expect("DBSIZE\nHSET user age 7", ":2|:1|")?;
     run("index create 0 by-age --field age", "ready")?;
     run("index query 0 by-age --eq 7", "user")?;
     run("props 0 read_only=true", "")?;
     redis.expect("SET session eve", "-REJECTED")
+}
+
+#[test]
+fn database_with_only_strict_keys_is_not_empty() -> anyhow::Result<()> {
+    supervise!();
+    let (cluster, mut redis) = start()?;
+    redis.expect("DEL session", ":1|")?;
+    let node = cluster.http(0);
+    node.get("/types/redis/buckets?buckets=true")?.assert_body(br#"{"buckets":["0"]}"#)?;
+    node.get("/types/redis/buckets/0/keys?keys=any")?.assert_body(br#"{"keys":["lock"]}"#)?;
+    wait_for("the console shows which databases have keys", || {
+        let page = node.get("/console/data").map(|response| response.body).unwrap_or_default();
+        let page = String::from_utf8_lossy(&page);
+        page.contains(">0<br><strong>has keys") && page.contains(">1<br><small>empty")
+    })
 }
 
 #[test]
@@ -60,6 +76,9 @@ fn commands_name_forgotten_type() -> anyhow::Result<()> {
         expect(&cluster, &format!("put {bucket}/g/k v {option}"), 0, "")?;
         for command in [
             "export B",
+            "keys B",
+            "props B",
+            "index create B by-a --field a",
             "get B/g/k",
             "explain B/g/k",
             "put B/g/k w",

@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
 use gramme_admin::ring_change::Change;
+use gramme_admin::status::NodeState;
 use gramme_testkit::disk_faults::Shim;
 use gramme_testkit::http::{HttpClient, HttpResponse, JSON};
 use gramme_testkit::redis::RawClient;
@@ -100,7 +101,10 @@ fn lose_third_node(cluster: &mut TestCluster) -> anyhow::Result<()> {
     cluster.kill(2)?;
     std::fs::remove_dir_all(cluster.node_dir(2))?;
     cluster.forget_node(2);
-    cluster.http(0).wait_until_peers_down(1)
+    cluster.http(0).wait_for_status("the node is down", |status| {
+        status.nodes.iter().any(|node| node.state == NodeState::Down)
+    })?;
+    Ok(())
 }
 
 #[test]

@@ -441,8 +441,9 @@ impl Cluster {
         // Primary quorums overlap unless data is lost.
         let may_overlap = self.indexes.has_converged || !self.has_destructive_faults();
         for key in &mut self.indexes.keys {
+            let may_miss_null = key.has_concurrent_delete && running.search.index.definition.fields.len() > 1;
             let is_settled = !key.is_uncertain
-                && !(key.has_concurrent_delete && running.search.index.definition.fields.len() > 1)
+                && !may_miss_null
                 && key.written_at < running.started_at
                 && !matches!(key.stage, Stage::Writing(_));
             key.claims.extend((is_settled && may_overlap).then(|| running.claim_about(&key.key)));

@@ -14,6 +14,7 @@ use gramme_config::exit::is_unavailable;
 
 use crate::cli::{CreateIndexArgs, IndexArgs, IndexCommand, ListIndexesArgs};
 use crate::commands::get::write_stdout;
+use crate::commands::key_path::check_bucket_type;
 use crate::commands::user::check_success;
 use crate::http_client::{HttpClient, HttpRequest, HttpResponse, parse_json};
 use crate::logging::print_stderr;
@@ -54,6 +55,7 @@ pub(super) fn declare(
 
 fn create(client: &HttpClient, args: &CreateIndexArgs) -> anyhow::Result<()> {
     let CreateIndexArgs { index, fields, prefix, per_group, no_wait } = args;
+    check_bucket_type(client, index.type_arg, &index.bucket)?;
     let definition = DefinitionBody { fields: fields.clone(), prefix: prefix.clone(), per_group: *per_group };
     let mut info: IndexInfo = parse_json(&declare(client, &index.path(), &definition)?.body)?;
     if !no_wait {

@@ -53,6 +53,17 @@ impl Sample {
     }
 }
 
+#[test]
+fn import_reaches_node_that_listens_on_all_interfaces() -> anyhow::Result<()> {
+    supervise!();
+    let source = TestCluster::builder(1).plaintext().start()?;
+    source.run(&["put", "0/key", "value"])?;
+    let target = TestCluster::builder(1).start_dev(&["--listen", "0.0.0.0"])?;
+    target.run(&["import", "--from", &format!("redis://{}", source.redis(0).address)])?;
+    ensure!(target.run(&["get", "0/key"])?.trim() == "value");
+    Ok(())
+}
+
 /// Sends the commands that `append` generates for each sample, and passes each pipeline's replies to `check`.
 fn for_samples(
     address: &Endpoint,
