@@ -105,9 +105,9 @@ pub fn evaluate(status: &mut StatusResponse, is_stable: bool) {
     checks.extend(recovering_partitions(status));
     checks.extend(status.nodes.iter().flat_map(node_problems));
     checks.extend(excessive_quorum(status));
-    checks.extend(too_few_replicas(status));
     checks.extend(low_replication(status));
     checks.extend(single_replica_partitions(status));
+    checks.extend(too_few_replicas(status));
     let is_error = |check: &HealthCheck| check.severity == Severity::Error;
     if !is_stable && !checks.iter().any(is_error) {
         checks.insert(0, HealthCheck::new(CheckCode::NotSafeToStop, not_ready_message(status)));
@@ -535,9 +535,18 @@ fn excessive_quorum(status: &StatusResponse) -> Option<HealthCheck> {
 fn too_few_replicas(status: &StatusResponse) -> Option<HealthCheck> {
     let StatusResponse { n, wanted_n, partitions_below_n, .. } = *status;
     let message = if n < wanted_n {
+        let remedy = if status.nodes.len() >= usize::from(wanted_n) {
+            format!(
+                "Make sure that {wanted_n} members have a weight above 0, and run `gramme plan set-replicas {wanted_n}`"
+            )
+        } else if status.nodes.iter().any(|node| !node.zone.is_empty()) {
+            "Join new nodes, and run `gramme plan add NODE --zone ZONE`".to_owned()
+        } else {
+            "Join new nodes, and run `gramme plan add NODE`".to_owned()
+        };
         format!(
-            "N is {n} instead of {wanted_n}, because lost nodes were removed. Join new nodes, and run `gramme plan add NODE` \
-             and `gramme plan commit --id ID`. To keep N at {n}, stage `gramme plan set-replicas {n}` instead."
+            "N is {n} instead of {wanted_n}, because lost nodes were removed. {remedy} and `gramme plan commit --id ID`. To \
+             keep N at {n}, stage `gramme plan set-replicas {n}` instead."
         )
     } else if partitions_below_n > status.single_replica_partitions
         && status.partitions_transferring == 0
@@ -555,7 +564,7 @@ fn too_few_replicas(status: &StatusResponse) -> Option<HealthCheck> {
 
 /// Reports a replication factor that is too low to tolerate a node failure.
 fn low_replication(status: &StatusResponse) -> Option<HealthCheck> {
-    let n = Some(status.n).filter(|n| *n < DEFAULT_N)?;
+    let n = Some(status.n).filter(|n| *n == 1 || status.wanted_n.max(*n) < DEFAULT_N)?;
     let first =
         if status.nodes.len() >= usize::from(DEFAULT_N) { "" } else { " once the cluster has three nodes" };
     let more = if status.wanted_n < DEFAULT_N {
@@ -584,7 +593,8 @@ fn single_replica_partitions(status: &StatusResponse) -> Option<HealthCheck> {
         CheckCode::SingleReplicaPartitions,
         format!(
             "{count} partitions have only one replica, although N = {n}. Run `gramme plan set-replicas \
-             {n}` and `gramme plan commit --id ID`."
+             {}` and `gramme plan commit --id ID`.",
+            status.wanted_n
         ),
     ))
 }
@@ -841,11 +851,26 @@ mod tests {
             ..MemberStatus::default()
         };
         let nodes = (1..=3).map(member).collect();
-        StatusResponse { quorum_available: true, n: 3, nodes, ..StatusResponse::default() }
+        StatusResponse { quorum_available: true, n: 3, wanted_n: 3, nodes, ..StatusResponse::default() }
     }
 
     fn codes(status: &StatusResponse) -> Vec<CheckCode> {
         status.checks.iter().map(|check| check.code).collect()
+    }
+
+    #[test]
+    fn advice_for_missing_replicas_keeps_wanted_n() {
+        for (n, partitions_below_n, single_replica_partitions) in [(2, 0, 0), (3, 5, 0), (2, 5, 5)] {
+            let mut status =
+                StatusResponse { n, partitions_below_n, single_replica_partitions, ..three_nodes() };
+            evaluate(&mut status, true);
+            assert_eq!(codes(&status).last(), Some(&CheckCode::TooFewReplicas));
+            assert!(
+                status.checks.iter().all(|check| check.message.contains("set-replicas 3` and")),
+                "{:?}",
+                status.checks
+            );
+        }
     }
 
     #[test]

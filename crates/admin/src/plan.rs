@@ -17,8 +17,8 @@ pub struct PlanResponse {
     /// A description of each layout change in the plan.
     pub changes: Vec<String>,
     pub n: BeforeAfter<u8>,
-    /// The N that the operator has set, with this plan or earlier.
-    pub wanted_n: u8,
+    /// The N that the operator has set.
+    pub wanted_n: BeforeAfter<u8>,
     pub partition_count: BeforeAfter<u32>,
     pub cluster_version: BeforeAfter<u8>,
     pub nodes: Vec<PlannedNode>,
@@ -117,6 +117,9 @@ pub fn render(view: &PlanResponse, names: &NodeNames) -> String {
     if before != after {
         output += &format!("N changes from {before} to {after}\n");
     }
+    if before.max(view.wanted_n.after) < view.wanted_n.before {
+        output += &format!("N will no longer return to {} when you add nodes\n", view.wanted_n.before);
+    }
     let BeforeAfter { before, after: total } = view.partition_count;
     if before != total {
         output +=
@@ -130,8 +133,8 @@ pub fn render(view: &PlanResponse, names: &NodeNames) -> String {
         );
     }
     let weighted_nodes = view.nodes.iter().filter(|node| node.weight > 0).count();
-    if after < view.wanted_n {
-        output += &format!("N returns to {} when you add enough nodes\n", view.wanted_n);
+    if after < view.wanted_n.after {
+        output += &format!("N returns to {} when you add enough nodes\n", view.wanted_n.after);
     } else if after < DEFAULT_N && weighted_nodes >= usize::from(DEFAULT_N) {
         output += &format!(
             "N = {after}; run `gramme plan set-replicas {DEFAULT_N}` to store each key on {DEFAULT_N} nodes\n"

@@ -268,7 +268,7 @@ pub(crate) fn render_plan(view: &PlanView) -> PlanResponse {
         layout: LayoutVersion { generation: view.layout.generation, version: view.layout.version },
         changes: view.changes.iter().map(render_change).collect(),
         n: BeforeAfter { before: view.replicas.0, after: view.replicas.1 },
-        wanted_n: view.wanted_replicas,
+        wanted_n: BeforeAfter { before: view.wanted_replicas.0, after: view.wanted_replicas.1 },
         partition_count: BeforeAfter { before: view.partition_count.0, after: view.partition_count.1 },
         cluster_version: BeforeAfter { before: view.cluster_version.0.0, after: view.cluster_version.1.0 },
         nodes: view.nodes.iter().map(node).collect(),

@@ -115,6 +115,13 @@ fn split_position(path: &str) -> Option<(usize, Rest<'_>)> {
     Some((position, strip_name(path, &position.to_string())?))
 }
 
+/// Returns `true` if `value` is an object, and `rest` leads through one of its members.
+fn has_member(value: &RawValue, rest: Rest<'_>) -> bool {
+    let Rest::Path(path) = rest else { return false };
+    value.get().starts_with('{')
+        && find_members(value.get(), &[path]).is_some_and(|members| !members.is_empty())
+}
+
 /// A depth-first search for the values at a path.
 #[derive(Default)]
 struct Search<'a> {
@@ -154,14 +161,14 @@ impl<'a> Search<'a> {
         };
         self.array_depth += 1;
         let result = array.deserialize_seq(EachElement(|position, element: &'a RawValue| {
-            if let Some((wanted, rest)) = selected {
+            // A number can also be the name of a member, such as a year. Trying both would take exponential time.
+            if let Some((wanted, after_position)) = selected
+                && !has_member(element, rest)
+            {
                 if position == wanted {
-                    self.visit(element, rest);
+                    self.visit(element, after_position);
                 }
-                // The number may also be the name of a member, such as a year, but not a position in an inner array.
-                if !element.get().starts_with('{') {
-                    return;
-                }
+                return;
             }
             self.elements.push(Element { array: array.get().as_ptr(), position });
             self.visit(element, rest);

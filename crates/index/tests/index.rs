@@ -89,6 +89,7 @@ fn documents_have_documented_terms() {
         (&["a"], r#"{"a":[[[[[[[["x",["y"]]]]]]]]]}"#, &["x"], true),
         (&["a.b"], r#"{"a":[{"b":"x"},3,null,{"b":["y",null]}]}"#, &["x", "y"], false),
         (&["a.1"], r#"{"a":[["v","w"],"x",{"1":"y"}]}"#, &["x", "y"], false),
+        (&["a.0"], r#"{"a":[{"0":"x"}]}"#, &["x"], false),
         (&["a."], r#"{"a":{"":"x"}}"#, &["x"], false),
         (&["a.0", "a.1"], r#"{"a":[1,2]}"#, &["1, 2"], false),
         (&["a.b", "a.c"], r#"{"a":[{"b":1,"c":2},{"b":3},{"c":4}]}"#, &["1, 2", "3, null"], false),
@@ -319,6 +320,17 @@ fn run(object: &Object, at: usize, now: u64, has_patches: bool, command: Command
         Ok(CommandOutcome::Changed(result, _)) => result.state,
         _ => object.clone(),
     }
+}
+
+#[test]
+fn value_that_patch_has_replaced_has_no_row() {
+    let index = index("redis", &["a"]);
+    let mut object = Object::new();
+    for (now, value) in [(1, "pending"), (2, "done")] {
+        object = run(&object, 0, now, true, Command::SetFields(vec![("a".into(), value.into())]));
+    }
+    assert!(object.has_patch());
+    assert_eq!(terms(&index, &rows(&index, "k", &object).rows), ["done"]);
 }
 
 /// The documented limit: a sum that no replica has computed is in no index.

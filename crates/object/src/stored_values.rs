@@ -34,18 +34,29 @@ impl Object {
         strings
     }
 
-    /// Returns the values that the bases and patches of a hash assign to the field `name`. If the field has counts, also
-    /// returns the numbers to which the versions merge. Takes O(log n) time per version for n fields.
+    /// Returns the values that the bases and patches of a hash assign to the field `name`, except for those that a patch has
+    /// replaced. If the field has counts, also returns the numbers to which the versions merge. Takes O(log n) time per version
+    /// for n fields.
     #[must_use]
     pub fn stored_field(&self, name: &[u8]) -> Vec<Bytes> {
         let versions = self.stored_contents().filter_map(EncodedState::from_content);
         let hashes = versions.filter(|state| {
             state.kind == Some(Kind::Hash) && !(state.is_patch() && planted!(IndexIgnorePatches))
         });
+        let entries: Vec<_> =
+            hashes.filter_map(|state| Some((state.elements(state.find(name)?), state))).collect();
+        // Every merge with this replica includes the patch or its successor, so it cannot expose such an element.
+        let is_replaced = |element: &Element| {
+            entries.iter().any(|(elements, state)| {
+                state.is_patch()
+                    && state.observed(element.origin.actor) >= Some(element.origin.timestamp)
+                    && !elements.iter().any(|other| other.is_copy_of(element))
+            })
+        };
         let (mut values, mut has_counts) = (Vec::new(), false);
-        for element in hashes.filter_map(|state| Some(state.elements(state.find(name)?))).flatten() {
-            match element.value {
-                ElementValue::Field(value) => values.push(value),
+        for element in entries.iter().flat_map(|(elements, _)| elements) {
+            match &element.value {
+                ElementValue::Field(value) if !is_replaced(element) => values.push(value.clone()),
                 ElementValue::Count(_) => has_counts = true,
                 _ => {}
             }

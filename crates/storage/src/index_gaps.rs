@@ -8,6 +8,7 @@
 //! its range first, and such rows then split the gaps that it reports.
 //!
 //! Eviction follows the GreedyDual algorithm (Young, 1994), which keeps the gaps that are expensive or were used recently.
+//! It applies to the build with the most gaps, so that a backlog in one index does not affect the others.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -20,6 +21,8 @@ use crate::index_scan::{IndexRange, successor};
 
 /// The scan time from which a range is worth recording. Skipping it costs a seek in the engine.
 pub(crate) const MIN_GAP_COST: Duration = Duration::from_micros(200);
+/// The smallest difference between two priorities.
+const TICK: Duration = Duration::from_nanos(1);
 const MAX_GAPS: usize = 4_096;
 /// The number of inserted rows that a running scan remembers. Each further row shortens the range that it may report.
 const MAX_INSERTED_ROWS: usize = 1_024;
@@ -64,7 +67,7 @@ pub(crate) struct EmptyRange {
 impl IndexGaps {
     /// Returns the first part of `range` in scan order that is not in a gap, or `None` if there is none.
     pub(crate) fn first_unknown(&mut self, range: &IndexRange) -> Option<IndexRange> {
-        self.clock += Duration::from_nanos(1);
+        self.clock += TICK;
         let IndexRange { mut from, mut to, is_reversed } = range.clone();
         if is_reversed {
             for (start, gap) in self.gaps.range_mut(..&range.to).rev() {
@@ -159,7 +162,9 @@ impl IndexGaps {
         if gap.to <= *row {
             return;
         }
-        let upper = Gap { to: std::mem::replace(&mut gap.to, detached(row)), ..*gap };
+        // New keys and times mostly ascend, so the deleted rows are more likely in the lower half.
+        let priority = gap.priority.saturating_sub(TICK);
+        let upper = Gap { to: std::mem::replace(&mut gap.to, detached(row)), priority, cost: gap.cost };
         if start == row {
             self.gaps.remove(row);
         }
@@ -169,12 +174,21 @@ impl IndexGaps {
         }
     }
 
-    /// Drops at least half of the gaps if there are too many.
+    /// Drops at least half of one build's gaps if there are too many.
     fn evict(&mut self) {
-        if self.gaps.len() > MAX_GAPS {
-            let mut priorities: Vec<Duration> = self.gaps.values().map(|gap| gap.priority).collect();
-            let median = *priorities.select_nth_unstable(self.gaps.len() / 2).1;
-            self.gaps.retain(|_, gap| gap.priority > median);
+        if self.gaps.len() <= MAX_GAPS {
+            return;
+        }
+        let mut builds = BTreeMap::<u64, Vec<Duration>>::new();
+        for (start, gap) in &self.gaps {
+            builds.entry(start.hash).or_default().push(gap.priority);
+        }
+        if let Some((build, mut priorities)) =
+            builds.into_iter().max_by_key(|(_, priorities)| priorities.len())
+        {
+            let middle = priorities.len() / 2;
+            let median = *priorities.select_nth_unstable(middle).1;
+            self.gaps.retain(|start, gap| start.hash != build || gap.priority > median);
             self.clock = self.clock.max(median);
         }
     }
@@ -218,7 +232,7 @@ mod tests {
                 let id = gaps.start_scan(rest.clone());
                 let mut rows = BTreeSet::new();
                 for _ in 0..count {
-                    let row = row(rng.random_range(0..100_000));
+                    let row = row(rng.random_range(1..100_000));
                     gaps.on_insert(&row);
                     rows.insert(row);
                 }
@@ -243,6 +257,19 @@ mod tests {
             gaps.on_delete(&row(number));
         }
         assert_eq!(gaps.first_unknown(&range(0..100_000)), None);
+    }
+
+    #[test]
+    fn backlog_evicts_neither_history_nor_gaps_of_other_builds() {
+        let mut gaps = IndexGaps::default();
+        let [from, to] = [0, 1].map(|number| RowKey { hash: 2, ..row(number) });
+        gaps.add(&from, &to, MIN_GAP_COST);
+        record(&mut gaps, 0..u32::MAX, Duration::from_secs(1));
+        for number in 0..3 * MAX_GAPS as u32 {
+            gaps.on_insert(&row(500_000 + number));
+        }
+        assert_eq!(gaps.first_unknown(&range(0..500_000)), None);
+        assert_eq!(gaps.first_unknown(&IndexRange { from, to, is_reversed: false }), None);
     }
 
     #[test]

@@ -84,8 +84,8 @@ pub struct PlanView {
     pub changes: Vec<PlanChange>,
     /// The replication factor N before and after the staged layout changes.
     pub replicas: (u8, u8),
-    /// The wanted N after the staged layout changes.
-    pub wanted_replicas: u8,
+    /// The wanted N before and after the staged layout changes.
+    pub wanted_replicas: (u8, u8),
     /// The partition count before and after the staged layout changes.
     pub partition_count: (u32, u32),
     /// The cluster version before and after the staged layout changes.

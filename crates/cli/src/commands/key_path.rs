@@ -30,7 +30,7 @@ pub(crate) fn key_request(args: &KeyArgs) -> String {
     format!("{path}?timeout={}{hidden}{sloppy}{zones}", args.timeout)
 }
 
-/// The result of looking up a key.
+/// The result of looking up a key, or any key of a bucket.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Lookup {
     Found,
@@ -124,20 +124,46 @@ fn search_other_types(client: &HttpClient, name: &KeyName) -> anyhow::Result<Loo
     Ok(result)
 }
 
-/// Fails if `bucket` was given without a type, and a short search finds its keys only in another type.
-pub(crate) fn check_bucket_type(client: &HttpClient, type_arg: TypeArg, bucket: &str) -> anyhow::Result<()> {
-    let has_keys = |bucket_type: &BucketType| {
-        let path = TypeArg { given: Some(*bucket_type) }.path(bucket);
-        let listing =
-            client.get_json::<Listing>(&format!("{path}/keys?keys=any&timeout={LOOKUP_TIMEOUT_MS}"));
-        listing.is_ok_and(|listing| !listing.keys.is_empty())
+fn look_up_bucket(client: &HttpClient, bucket_type: BucketType, bucket: &str) -> Lookup {
+    let path = format!(
+        "{}/keys?keys=any&timeout={LOOKUP_TIMEOUT_MS}",
+        TypeArg { given: Some(bucket_type) }.path(bucket)
+    );
+    let Ok(response) = client.send(&HttpRequest { method: "GET", path, ..HttpRequest::default() }) else {
+        return Lookup::Failed;
     };
+    match (response.status, serde_json::from_slice(&response.body)) {
+        (200, Ok(Listing { keys })) if !keys.is_empty() => Lookup::Found,
+        (200 | 400..=404, _) => Lookup::Absent,
+        _ => Lookup::Failed,
+    }
+}
+
+/// Fails if `bucket` was given without a type, and has keys only in another type. Warns if the meant type is uncertain.
+pub(crate) fn check_bucket_type(client: &HttpClient, type_arg: TypeArg, bucket: &str) -> anyhow::Result<()> {
+    if type_arg.given.is_some() {
+        return Ok(());
+    }
     let implied = type_arg.of(bucket);
-    if type_arg.given.is_none()
-        && !has_keys(&implied)
-        && let Some(other) = other_types(bucket).find(has_keys)
-    {
-        return Err(forgotten_type_error(&format!("the bucket '{bucket}'"), other, implied));
+    let in_implied = look_up_bucket(client, implied, bucket);
+    let mut doubt = None;
+    for other in other_types(bucket) {
+        match (look_up_bucket(client, other, bucket), in_implied) {
+            (Lookup::Found, Lookup::Absent) => {
+                return Err(forgotten_type_error(&format!("the bucket '{bucket}'"), other, implied));
+            }
+            (Lookup::Found, _) => doubt = Some(format!("it has keys in `{other}`")),
+            // A database's number leaves no doubt.
+            (Lookup::Failed, Lookup::Absent | Lookup::Failed) if implied == BucketType::Default => {
+                doubt.get_or_insert_with(|| "the other types could not be checked".to_owned());
+            }
+            (Lookup::Failed | Lookup::Absent, _) => {}
+        }
+    }
+    if let Some(doubt) = doubt {
+        print_stderr(&format!(
+            "gramme: using the bucket '{bucket}' of the type `{implied}`, but {doubt}; see --type"
+        ));
     }
     Ok(())
 }

@@ -58,6 +58,9 @@ fn wait(client: &HttpClient) -> anyhow::Result<()> {
     loop {
         let text = match client.status() {
             Ok(status) if status.healthy => {
+                for check in status.checks.iter().filter(|check| check.severity == Severity::Warning) {
+                    write_stdout(format!("{check}\n").as_bytes())?;
+                }
                 return write_stdout(format!("{}\n", style("HEALTHY: any one node can be stopped or lose its disk without losing acknowledged writes").green()).as_bytes());
             }
             // With N = 1, the cluster never becomes healthy.

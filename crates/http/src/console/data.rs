@@ -19,7 +19,7 @@ use tokio::time::Instant;
 use super::location::{BUCKET_TYPES, Location};
 use super::scan::{self, Listing};
 use super::{Tab, find, index, key, text};
-use crate::admin::may_read;
+use crate::admin::{login, may_read};
 use crate::auth;
 use crate::context::RequestContext;
 use crate::error::HttpError;
@@ -133,7 +133,8 @@ async fn home(handle: &Handle) -> Markup {
 /// Renders whether a bucket or a bucket type has keys, or nothing if that is not known in time.
 async fn usage(handle: &Handle, bucket_type: &str, bucket: Option<&[u8]>, deadline: Instant) -> Markup {
     let timeout = LINK_SEARCH_TIME.min(deadline - Instant::now());
-    if timeout.is_zero() {
+    let may_see_all = login(handle).is_none_or(|login| login.user.access.can_access(bucket));
+    if timeout.is_zero() || !may_see_all {
         return Markup::default();
     }
     match tokio::time::timeout(timeout, any_key(handle, bucket_type, bucket, DEFAULT_TIMEOUT_MS)).await {

@@ -51,7 +51,7 @@ pub(super) async fn staged(handle: &Handle) -> Option<PlanView> {
 fn confirmation(view: &PlanView, names: &NodeNames) -> Option<String> {
     let can_lose_data = |change: &&PlanChange| match change {
         PlanChange::ForceRemove(_) => true,
-        PlanChange::Replicas(count) => *count < view.replicas.0,
+        PlanChange::Replicas(count) => *count < view.wanted_replicas.0,
         PlanChange::Add(_)
         | PlanChange::Remove(_)
         | PlanChange::Revoke(_)

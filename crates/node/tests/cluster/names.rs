@@ -103,6 +103,7 @@ fn keys_with_similar_names_are_not_confused() -> anyhow::Result<()> {
         run(&format!("put {name} other"), 0, "")?;
     }
     ensure!(!run("export 0", 0, "lock")?.contains("other"));
+    run("props 0", 0, "it has keys in `default`")?;
     run("delete 3/k --blind", 2, "--type lww")?;
     run(&format!("backup {saved} --create"), 0, "")?;
     run("put 0/session --type default newer", 0, "")?;

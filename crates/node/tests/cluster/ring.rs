@@ -134,13 +134,14 @@ fn n_returns_when_node_is_added_after_loss() -> anyhow::Result<()> {
     let mut cluster = TestCluster::start(3)?;
     lose_third_node(&mut cluster)?;
     run_plan(&cluster, &["plan force-remove n3", "plan commit --id ID"])?;
-    cluster.run(&["status", "--wait"])?;
+    ensure!(cluster.run(&["status", "--wait"])?.contains("too-few-replicas"));
     let advice = advised_commands(&cluster, "WARNING too-few-replicas")?;
     cluster.join_node()?;
-    run_plan(&cluster, &[&advice[0].replace("NODE", "n3"), &advice[1]])?;
-    let status = cluster.run(&["status", "--wait"])?;
+    run_plan(&cluster, &[&advice[0].replace("NODE", "n3").replace("ZONE", "zone3"), &advice[1]])?;
+    cluster.run(&["status", "--wait"])?;
+    let status = String::from_utf8(cluster.command().arg("status").output()?.stdout)?;
     ensure!(
-        cluster.http(0).ring()?.n == 3 && !status.contains("too-few-replicas") && status.contains("zone2"),
+        cluster.http(0).ring()?.n == 3 && !status.contains("too-few-replicas") && status.contains("zone3"),
         "{status}"
     );
     Ok(())

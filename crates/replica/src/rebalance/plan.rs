@@ -377,11 +377,11 @@ impl Target {
         let wanted_replicas = new_replicas.unwrap_or(layout.wanted_replication_factor());
         let remaining_replicas = limit_replicas(layout.replication_factor(), &layout.roster().without(&lost));
         let replicas = match new_replicas {
-            Some(replicas) => replicas,
+            Some(replicas) if replicas != layout.wanted_replication_factor() => replicas,
             // Such a plan adds no owners.
-            None if only_force_removes(changes) => remaining_replicas,
+            _ if only_force_removes(changes) => remaining_replicas,
             // Only lost nodes lower N. If other changes leave too few members, the placement fails.
-            None => limit_replicas(wanted_replicas, &roster).max(remaining_replicas),
+            _ => limit_replicas(wanted_replicas, &roster).max(remaining_replicas),
         };
         roster.members.sort_by_key(|member| member.id);
         roster.leaving.sort_unstable();
@@ -577,7 +577,7 @@ fn view(local: &ShardContext<'_>, changes: Vec<PlanChange>, target: &Target) -> 
     PlanView {
         layout: layout.id(),
         replicas: (layout.replication_factor(), target.layout.replication_factor()),
-        wanted_replicas: target.wanted_replicas,
+        wanted_replicas: (layout.wanted_replication_factor(), target.wanted_replicas),
         partition_count: (1 << layout.depth(), 1 << (layout.depth() + u8::from(is_split))),
         cluster_version: (layout.cluster_version(), layout.cluster_version()),
         nodes: target.roster.members.iter().map(plan_node).collect(),

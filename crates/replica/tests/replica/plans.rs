@@ -146,7 +146,8 @@ fn only_lost_nodes_lower_n_and_their_successors_raise_it() {
         (PlanChange::Replace { old: C, new: NEW }, Some((3, 3))),
         (PlanChange::Weight(B, 2), Some((2, 3))),
         (PlanChange::Replicas(2), Some((2, 2))),
-        (PlanChange::Replicas(3), None),
+        (PlanChange::Replicas(3), Some((2, 3))),
+        (PlanChange::Replicas(4), None),
         (PlanChange::Remove(B), None),
         (PlanChange::Weight(B, 0), None),
     ];
@@ -154,7 +155,7 @@ fn only_lost_nodes_lower_n_and_their_successors_raise_it() {
         let mut changes = vec![PlanChange::ForceRemove(C), change];
         for _ in 0..2 {
             let view = run(&mut harness, PlanCommand::Preview(changes.clone())).ok();
-            assert_eq!(view.map(|view| (view.replicas.1, view.wanted_replicas)), expected, "{changes:?}");
+            assert_eq!(view.map(|view| (view.replicas.1, view.wanted_replicas.1)), expected, "{changes:?}");
             changes.reverse();
         }
     }

@@ -97,9 +97,10 @@ impl<T> Turns<T> {
 
     /// Returns the next read that may run, with the build to pass to [`Self::finish`].
     fn start(&mut self) -> Option<(u64, T)> {
+        // The last thread is reserved for an index that has none.
+        let limit = if self.running.len() + 1 < INDEX_READER_THREADS { MAX_THREADS_PER_INDEX } else { 1 };
         let threads = |build: u64| self.running.iter().filter(|running| **running == build).count();
-        let position =
-            self.waiting.iter().position(|waiting| threads(waiting.build) < MAX_THREADS_PER_INDEX)?;
+        let position = self.waiting.iter().position(|waiting| threads(waiting.build) < limit)?;
         let WaitingBuild { build, mut reads } = self.waiting.remove(position)?;
         let read = reads.pop_front()?;
         if !reads.is_empty() {
@@ -438,10 +439,12 @@ mod tests {
     #[test]
     fn indexes_take_turns_and_leave_threads_for_others() {
         let mut turns = Turns::default();
-        for (read, build) in [1, 1, 1, 2].into_iter().enumerate() {
+        for (read, build) in [1, 1, 1, 2, 2].into_iter().enumerate() {
             turns.push(build, read);
         }
         assert_eq!(Vec::from_iter(std::iter::from_fn(|| turns.start())), [(1, 0), (2, 3), (1, 1)]);
+        turns.finish(2);
+        assert_eq!(turns.start(), Some((2, 4)));
         turns.finish(2);
         assert_eq!(turns.start(), None);
         turns.finish(1);
