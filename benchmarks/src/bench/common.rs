@@ -1,4 +1,4 @@
-//! Helpers shared by the benchmarks, for running `gramme bench` and the per-crate benchmark examples.
+//! Helpers shared by the benchmarks.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -9,10 +9,10 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, ensure};
 use clap::Args;
 use gramme_testkit::TestCluster;
+use gramme_testkit::http::HttpClient;
 use gramme_testkit::processes::cpu_time;
 use gramme_testkit::redis::concurrently;
 use serde_json::Value;
-use xtask::run::build;
 
 /// The time for which a load runs before the next one takes its turn.
 const SLICE: Duration = Duration::from_millis(300);
@@ -33,10 +33,9 @@ pub(super) struct RowSelection {
     pub(super) only: Option<String>,
 }
 
-pub(super) fn example(package: &str, name: &str) -> anyhow::Result<()> {
-    let program = build(package, &["--example", name], true)?;
-    ensure!(Command::new(&program).status()?.success(), "{} failed", program.display());
-    Ok(())
+/// Returns the CPU time that a node has used since it started, in milliseconds.
+pub(super) fn cpu_time_ms(http: &HttpClient) -> anyhow::Result<u64> {
+    Ok((http.metric("process_cpu_seconds_total")? * 1_000.0) as u64)
 }
 
 /// The JSON result of one `gramme bench` run.

@@ -11,7 +11,7 @@ use serde_json::Value;
 use xtask::run::markdown;
 
 use super::common::BenchResult;
-use super::store::{cpu_time_ms, drop_page_cache};
+use super::common::cpu_time_ms;
 
 const ENGINES: [&str; 2] = ["sled", "fjall"];
 /// The maximum number of keys to read. These keys are spread across the whole store.
@@ -103,4 +103,22 @@ impl BenchResult {
             self.value()["by_second"].as_array().context("the output of gramme bench has no by_second")?;
         Ok(seconds.iter().filter_map(Value::as_u64).collect())
     }
+}
+
+/// Evicts a directory's files from the page cache, and returns their total size in bytes.
+fn drop_page_cache(directory: &Path) -> anyhow::Result<u64> {
+    let mut bytes = 0;
+    for entry in std::fs::read_dir(directory)? {
+        let entry = entry?;
+        if entry.file_type()?.is_dir() {
+            bytes += drop_page_cache(&entry.path())?;
+        } else {
+            let file = std::fs::File::open(entry.path())?;
+            // Dirty pages cannot be evicted.
+            file.sync_all()?;
+            rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::DontNeed)?;
+            bytes += file.metadata()?.len();
+        }
+    }
+    Ok(bytes)
 }

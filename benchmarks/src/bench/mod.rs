@@ -1,7 +1,6 @@
 //! `cargo xtask bench`: the benchmarks that produce the tables in `docs/benchmarks.md`.
 
 mod admission;
-mod atomic;
 mod collections;
 pub(crate) mod common;
 mod compare;
@@ -9,7 +8,6 @@ mod dataset;
 mod engines;
 mod etcd;
 mod failover;
-mod groups;
 mod grpc;
 mod indexes;
 mod instructions;
@@ -17,17 +15,11 @@ mod load;
 mod mixed;
 mod movement;
 mod nodes;
-mod pipelines;
-mod pubsub;
-mod redis;
 mod requests;
 mod servers;
-mod shards;
-mod store;
 mod strict;
 mod table;
 mod tail;
-mod watch;
 
 use std::num::{NonZeroU32, NonZeroUsize};
 use std::path::PathBuf;
@@ -35,7 +27,7 @@ use std::path::PathBuf;
 use clap::{Args as ClapArgs, Subcommand};
 use xtask::run::build;
 
-use self::common::{RowSelection, example};
+use self::common::RowSelection;
 use self::servers::Comparison;
 
 #[derive(Debug, ClapArgs)]
@@ -59,11 +51,6 @@ enum BenchCommand {
         #[arg(long)]
         test_build: bool,
     },
-    /// Measure the cost and speed of gossip in simulations of 10, 100 and 1,000 members
-    Gossip,
-    /// Measure the reads and traffic of an anti-entropy exchange between two replicas, and the cost of the
-    /// Merkle tree
-    Antientropy,
     /// Measure how a threefold overload affects clients
     Admission,
     /// Measure the repair after an outage, the recovery of a lost disk, adding a node, and a restart
@@ -74,20 +61,6 @@ enum BenchCommand {
         #[arg(default_values_t = [10, 40, 70])]
         nodes: Vec<usize>,
     },
-    /// Measure how evenly a node's work is spread over its worker threads
-    Workers {
-        /// Worker thread counts to measure, in sequence
-        #[arg(default_values_t = [1, 2, 4])]
-        worker_threads: Vec<u8>,
-        /// Number of nodes in each cluster
-        #[arg(long, default_value_t = 3)]
-        nodes: usize,
-        /// Number of runs for each thread count
-        #[arg(long, default_value_t = 3)]
-        rounds: usize,
-    },
-    /// Compare the Redis interface with the native client, with Redis, and with Valkey if installed
-    Redis,
     /// Measure tail latency at 4,000 requests per second, on a new cluster for each run
     Tail {
         #[command(flatten)]
@@ -126,38 +99,16 @@ enum BenchCommand {
         #[arg(long, default_value = "5")]
         rounds: NonZeroUsize,
     },
-    /// Measure pub/sub at 10,000 messages per second, during a flood, and with a subscriber that never reads
-    Pubsub,
-    /// Measure a Lua script on one key, and the cost of routing INCR to the key's coordinator
-    Atomic {
-        /// Also compare the CPU time of plain SET and GET with this `gramme` binary
-        #[arg(long, value_name = "PROGRAM")]
-        against: Option<PathBuf>,
-    },
     /// Compare compare-and-set on strict keys with a plain put and with etcd's transaction (needs etcd)
     Strict {
         /// The etcd server to compare with
         #[arg(long, value_name = "PROGRAM", default_value = "etcd")]
         etcd: PathBuf,
     },
-    /// Compare pipelines of independent commands on strict keys and on plain keys
-    Pipelines,
-    /// Measure range queries on a key group, and the anti-entropy traffic of a frequently written key group
-    Groups {
-        /// Duration of the write phase, in seconds
-        #[arg(long, default_value_t = 600)]
-        seconds: u64,
-    },
     /// Measure the build time of secondary indexes, and the cost of writes and queries
     Indexes(indexes::Options),
     /// Compare the results of index queries with those of SQLite, while nodes are killed, wiped and added
     IndexesSqlite(indexes::Options),
-    /// Measure the delay of watches, and the CPU usage of 10,000 idle watches
-    Watch {
-        /// Also compare idle watches and puts that nobody watches with this `gramme` binary
-        #[arg(long, value_name = "PROGRAM")]
-        against: Option<PathBuf>,
-    },
     /// Measure client latency and errors when one node is dead, has a slow disk or loses packets, beside etcd
     Failover(failover::Options),
     /// Measure the throughput of three saturated nodes without a fault, and how often they become degraded
@@ -168,12 +119,6 @@ enum BenchCommand {
         /// Duration of the load for each build
         #[arg(long, default_value = "10")]
         minutes: NonZeroU32,
-    },
-    /// Measure inserts, cold reads and node startup with a large data set
-    Store {
-        /// Number of keys
-        #[arg(long, default_value_t = 300_000)]
-        keys: u64,
     },
     /// Compare the storage engines by insert rate, read cost, memory, disk usage and startup time
     Engines {
@@ -204,19 +149,11 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
     match &args.what {
         None => table::run(&gramme()?, &args.rows),
         Some(BenchCommand::Path { test_build }) => instructions::run(*test_build),
-        Some(BenchCommand::Gossip) => example("gramme-gossip", "measure"),
-        Some(BenchCommand::Antientropy) => example("gramme-replica", "repair_cost"),
         Some(BenchCommand::Admission) => admission::run(&gramme()?),
         Some(BenchCommand::Movement(options)) => movement::run(&gramme()?, options),
         Some(BenchCommand::Nodes { nodes }) => nodes::run(&gramme()?, nodes),
-        Some(BenchCommand::Workers { worker_threads, nodes, rounds }) => {
-            shards::run(&gramme()?, worker_threads, *nodes, *rounds)
-        }
-        Some(BenchCommand::Groups { seconds }) => groups::run(&gramme()?, *seconds),
         Some(BenchCommand::Indexes(options)) => indexes::cost::run(&gramme()?, options),
         Some(BenchCommand::IndexesSqlite(options)) => indexes::differential::run(&gramme()?, options),
-        Some(BenchCommand::Watch { against }) => watch::run(&gramme()?, against.as_deref()),
-        Some(BenchCommand::Redis) => redis::run(&gramme()?, 3),
         Some(BenchCommand::Tail { comparison, rounds, seconds }) => {
             tail::run(&comparison.programs(&gramme()?), rounds.get(), seconds.get())
         }
@@ -229,15 +166,11 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
         Some(BenchCommand::Collections { comparison, rounds }) => {
             collections::run(&comparison.programs(&gramme()?), rounds.get())
         }
-        Some(BenchCommand::Pubsub) => pubsub::run(&gramme()?),
-        Some(BenchCommand::Atomic { against }) => atomic::run(&gramme()?, against.as_deref()),
         Some(BenchCommand::Strict { etcd }) => strict::run(&gramme()?, etcd),
-        Some(BenchCommand::Pipelines) => pipelines::run(&gramme()?),
         Some(BenchCommand::Failover(options)) => failover::run(&gramme()?, options),
         Some(BenchCommand::Saturation { against, minutes }) => {
             failover::saturation::run(&gramme()?, against.as_deref(), minutes.get())
         }
-        Some(BenchCommand::Store { keys }) => store::run(&gramme()?, *keys),
         Some(BenchCommand::Engines { keys, only }) => engines::run(&gramme()?, *keys, only.as_deref()),
         Some(BenchCommand::Against { program, own_load, rounds, rows }) => {
             compare::run(&gramme()?, program, *own_load, *rounds, rows)

@@ -12,7 +12,7 @@ use gramme_testkit::processes::send;
 use rustix::process::Signal;
 use xtask::run::markdown;
 
-use super::store::cpu_time_ms;
+use super::common::cpu_time_ms;
 
 /// The duration of the settling period and of the idle measurement.
 const IDLE_DURATION: Duration = Duration::from_secs(10);

@@ -1,6 +1,5 @@
 //! Tests with faulty, slow or malicious members, and edge cases of adding and removing members.
 
-#[path = "../examples/measure/cluster.rs"]
 #[allow(dead_code, reason = "shared with the `measure` example")]
 mod cluster;
 

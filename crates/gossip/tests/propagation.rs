@@ -1,6 +1,5 @@
 //! Tests of propagation and failure detection in simulated clusters.
 
-#[path = "../examples/measure/cluster.rs"]
 #[allow(dead_code, reason = "shared with the `measure` example")]
 mod cluster;
 

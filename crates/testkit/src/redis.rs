@@ -210,21 +210,3 @@ pub fn receive(subscriber: &mut RawClient) -> anyhow::Result<String> {
     ensure!(message.contains("message|"), "expected a message, got {message}");
     message.rsplit('|').nth(1).map(str::to_owned).context("the message is empty")
 }
-
-/// Publishes at node 0 until node 1 disconnects a subscriber that never reads. Calls `observe` after each batch.
-pub fn overflow_subscriber(
-    dev: &TestCluster,
-    mut observe: impl FnMut() -> anyhow::Result<()>,
-) -> anyhow::Result<()> {
-    let (mut publisher, _stuck) = (RawClient::connect(dev.redis(0))?, subscribe(dev.redis(1), "stuck")?);
-    let batch = format!("PUBLISH stuck {}\n", "x".repeat(10_000)).repeat(25);
-    for _ in 0..400 {
-        publisher.query(&batch)?;
-        let is_closed = publisher.query("PUBSUB NUMSUB stuck")?.ends_with(":0|");
-        observe()?;
-        if is_closed && dev.http(1).stat("client_rejections_total/slow_client")? > 0 {
-            return Ok(());
-        }
-    }
-    anyhow::bail!("a subscriber that never reads was not disconnected")
-}

@@ -1,7 +1,7 @@
 //! Tests publish/subscribe across nodes, `CLIENT LIST` and `CLIENT KILL`.
 
 use anyhow::ensure;
-use gramme_testkit::redis::{RawClient, overflow_subscriber, receive, subscribe};
+use gramme_testkit::redis::{RawClient, concurrently, receive, subscribe};
 use gramme_testkit::{Endpoint, TestCluster, supervise, wait_for};
 use rustix::process::Signal;
 
@@ -153,11 +153,59 @@ fn killed_client_receives_the_replies_of_applied_commands() -> anyhow::Result<()
 }
 
 #[test]
+fn flood_keeps_messages_in_order_and_fails_no_write() -> anyhow::Result<()> {
+    const MESSAGES: usize = 1_000;
+    supervise!();
+    let cluster = TestCluster::start(3)?;
+    let subscribers =
+        (0..3).map(|at| subscribe(cluster.redis(at), "numbers")).collect::<Result<Vec<_>, _>>()?;
+    let _stuck = subscribe(cluster.redis(0), "flood")?;
+    let flood = format!("PUBLISH flood {}\n", "x".repeat(1_000)).repeat(100);
+    concurrently(0..3, |at| {
+        let mut client = RawClient::connect(cluster.redis(at))?;
+        for number in 0..MESSAGES {
+            client.expect(&format!("PUBLISH numbers {at}-{number}"), ":1|")?;
+            if number % 100 == 0 {
+                client.expect(&flood, ":")?;
+                client.expect("SET k v", "+OK|")?;
+            }
+        }
+        Ok(())
+    })?;
+    for mut subscriber in subscribers {
+        let received = (0..3 * MESSAGES).map(|_| receive(&mut subscriber)).collect::<Result<Vec<_>, _>>()?;
+        for prefix in ["0-", "1-", "2-"] {
+            let numbers =
+                received.iter().filter_map(|message| message.strip_prefix(prefix)?.parse::<usize>().ok());
+            ensure!(numbers.eq(0..MESSAGES), "{received:?}");
+        }
+    }
+    Ok(())
+}
+
+/// Publishes at node 0 until node 1 disconnects a subscriber that never reads, and checks that its backlog is bounded.
+fn overflow_subscriber(dev: &TestCluster) -> anyhow::Result<()> {
+    const MAX_BACKLOG_BYTES: u64 = 16 << 20;
+    let mut publisher = RawClient::connect(dev.redis(0))?;
+    let _stuck = subscribe(dev.redis(1), "stuck")?;
+    let batch = format!("PUBLISH stuck {}\n", "x".repeat(10_000)).repeat(25);
+    for _ in 0..400 {
+        publisher.query(&batch)?;
+        let is_closed = publisher.query("PUBSUB NUMSUB stuck")?.ends_with(":0|");
+        ensure!(dev.http(1).stat("pubsub_backlog_bytes")? < MAX_BACKLOG_BYTES);
+        if is_closed && dev.http(1).stat("client_rejections_total/slow_client")? > 0 {
+            return Ok(());
+        }
+    }
+    anyhow::bail!("a subscriber that never reads was not disconnected")
+}
+
+#[test]
 fn subscriber_that_never_reads_is_disconnected() -> anyhow::Result<()> {
     supervise!();
     let dev = TestCluster::start(3)?;
     let mut other = subscribe(dev.redis(1), "other")?;
-    overflow_subscriber(&dev, || Ok(()))?;
+    overflow_subscriber(&dev)?;
     wait_for("the backlog is freed", || {
         dev.http(1).stat("pubsub_backlog_bytes").is_ok_and(|bytes| bytes == 0)
     })?;
