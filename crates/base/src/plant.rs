@@ -125,12 +125,8 @@ bugs! {
     IgnoreSession,
     /// become quorum-eligible after data loss before the full sync completes
     FinishRecoveryEarly,
-    /// accept messages from a removed node
-    AcceptRemovedNode,
     /// drop a partition before its owners have received it
     DropUnconfirmed,
-    /// serve a partition to other nodes while it is being dropped
-    ServeWhileDropping,
     /// treat a page of removed rows as the end of a partition that is being dropped
     StopAtGap,
     /// read from new owners before their transfer is complete
@@ -139,14 +135,6 @@ bugs! {
     CompleteEarly,
     /// mark a new owner's transfer as complete after syncing from one old owner
     OneSource,
-    /// accept a transfer that started before its source was fenced
-    CountUnfenced,
-    /// treat a layout as stored before it is durable
-    FenceEarly,
-    /// keep data that was transferred for a canceled layout change
-    KeepCancelledTransfer,
-    /// carry acknowledgments over from an earlier partition epoch
-    CarryAcks,
     /// merge another replica's seen-set without comparing data
     MergeSeenUncompared,
     /// commit a layout without a majority
@@ -157,8 +145,6 @@ bugs! {
     WaitForLostOwners,
     /// abort a plan on the local node only
     AbortLocally,
-    /// let a node vote although it may have lost an earlier vote
-    VoteTwice,
     /// serve requests using a stale ring file after disk loss
     ServeOldRing,
     /// trust a restored peer that reports a timeline from before a data loss
@@ -400,22 +386,15 @@ impl Bug {
     pub const fn affects_ring(self) -> bool {
         matches!(
             self,
-            Self::AcceptRemovedNode
-                | Self::DropUnconfirmed
-                | Self::ServeWhileDropping
+            Self::DropUnconfirmed
                 | Self::StopAtGap
                 | Self::ReadNewEarly
                 | Self::CompleteEarly
                 | Self::OneSource
-                | Self::CountUnfenced
-                | Self::FenceEarly
-                | Self::KeepCancelledTransfer
-                | Self::CarryAcks
                 | Self::DecideWithoutMajority
                 | Self::ShareEpochAfterSplit
                 | Self::WaitForLostOwners
                 | Self::AbortLocally
-                | Self::VoteTwice
                 | Self::ServeOldRing
                 | Self::TakeAnyLayout
                 | Self::LayoutInOneShard

@@ -925,7 +925,7 @@ impl Coordinator {
     /// Restarts the puts whose partitions changed owners.
     pub(crate) fn on_put_layout(&mut self, local: &mut ShardContext<'_>, changed: &[PartitionId]) {
         let is_changed = |put: &PendingPut| changed.binary_search(&put.hashed_key.partition).is_ok();
-        for id in self.puts.ids_where(|put| is_changed(put) && !planted!(CarryAcks)) {
+        for id in self.puts.ids_where(is_changed) {
             let Some(put) = self.puts.get(id) else { continue };
             match put.stage {
                 Stage::Preparing(..) => self.end_put(local, id, Exit::Retry { rejection: None }),

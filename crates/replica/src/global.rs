@@ -423,7 +423,7 @@ impl GlobalStep<'_> {
             PeerMessage::PropertiesReply(reply) => cluster.on_properties_reply(&mut shard.cx, from, reply),
             PeerMessage::NewLayout(new) => {
                 let is_known = self.check_split_brain(from, &new.layout);
-                if !self.cluster.map.layout().is_removed(from) || planted!(AcceptRemovedNode) {
+                if !self.cluster.map.layout().is_removed(from) {
                     self.adopt_layout(new.layout);
                 } else if !is_known {
                     // The removed node may not know that it was removed.

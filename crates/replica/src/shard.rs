@@ -5,7 +5,7 @@
 //! range of the ring.
 
 use gramme_api::{ClientRequest, RecoveringPartition, Response};
-use gramme_base::{debug_panic, planted};
+use gramme_base::debug_panic;
 use gramme_cluster::ClusterState;
 use gramme_coordinator::{ClientExport, Coordinator, ExportKind, RequestMemory, hash_range_in};
 use gramme_gossip::MemberState;
@@ -230,7 +230,7 @@ impl Shard {
     }
 
     fn on_message(&mut self, cluster: &ClusterState, from: NodeId, id: RequestId, message: PeerMessage) {
-        let is_removed = cluster.map.layout().is_removed(from) && !planted!(AcceptRemovedNode);
+        let is_removed = cluster.map.layout().is_removed(from);
         if is_removed && !matches!(message, PeerMessage::NewLayout(_)) {
             // The removed node may not know that it was removed.
             return self.cx.notify_global(ShardEvent::SendLayout(from));

@@ -59,7 +59,7 @@ impl ShardContext<'_> {
     /// ID.
     pub fn can_vote(&self) -> bool {
         let Self { cx, cluster, store } = self;
-        (!store.has_lost_acceptor_state() || planted!(VoteTwice))
+        !store.has_lost_acceptor_state()
             && !cluster.has_layout_conflict(cx.local_id(), cx.now.monotonic)
             && cluster
                 .rollback_detector

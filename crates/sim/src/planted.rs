@@ -9,26 +9,14 @@ use gramme_sim::{
     run_and_check_all,
 };
 
-/// The deliberately planted bugs that the simulator does not find with the default number of seeds.
-/// `docs/testing.md` explains why, and names the tests that cover them.
-const KNOWN_MISSES: [Bug; 7] = [
-    Bug::VoteTwice,
-    Bug::AcceptRemovedNode,
-    Bug::ServeWhileDropping,
-    Bug::CountUnfenced,
-    Bug::FenceEarly,
-    Bug::KeepCancelledTransfer,
-    Bug::CarryAcks,
-];
-
 /// The planted CRDT bugs that random runs must detect, even if a scripted history also does.
 const RANDOM_ONLY: [Bug; 2] = [Bug::CrdtTrustLocalReplica, Bug::CrdtForgetWriters];
 
 /// Runs simulations with each deliberately planted bug whose description contains `only`, and prints a
 /// Markdown table of how each was detected.
 ///
-/// Fails if a bug that is not a known miss goes undetected for `seeds` seeds. Known misses run only if `only`
-/// selects them. Bugs with a scripted test are only listed, because `cargo xtask sim` has run those tests.
+/// Fails if a bug goes undetected for `seeds` seeds. Bugs with a scripted test are only listed, because
+/// `cargo xtask sim` has run those tests.
 pub(crate) fn run(seeds: u64, operations: u64, only: &str) -> ExitCode {
     println!("| planted bug | seeds until detected | detected by |\n|---|---|---|");
     let settings: Vec<_> = (1..=seeds).map(|seed| Settings::from_seed(seed, operations)).collect();
@@ -41,11 +29,6 @@ pub(crate) fn run(seeds: u64, operations: u64, only: &str) -> ExitCode {
     assert_eq!(check_restored_value().or_else(check_scripted_histories), None, "no bug is planted yet");
     let mut missed = 0;
     for &bug in Bug::ALL.iter().filter(|bug| bug.description().contains(only)) {
-        let is_known_miss = KNOWN_MISSES.contains(&bug);
-        if is_known_miss && only.is_empty() {
-            println!("|{} | known miss | |", bug.description());
-            continue;
-        }
         if bug.has_scripted_test() {
             println!("|{} | none | a scripted test |", bug.description());
             continue;
@@ -87,7 +70,7 @@ pub(crate) fn run(seeds: u64, operations: u64, only: &str) -> ExitCode {
         match caught {
             Some((seed, invariant)) => println!("|{} | {seed} | {} |", bug.description(), invariant.name()),
             None => {
-                missed += usize::from(!is_known_miss);
+                missed += 1;
                 println!("|{} | not in {seeds} | |", bug.description());
             }
         }

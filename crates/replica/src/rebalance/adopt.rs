@@ -93,9 +93,6 @@ impl GlobalStep<'_> {
             }
         });
         self.commit(rows, WriteWaiter::Layout(layout.id()));
-        if planted!(FenceEarly) {
-            self.cluster.layouts.on_stored(layout.id());
-        }
         self.consensus.on_layout();
         let removed = self.update_cluster_state(layout);
         self.verify_partitions();

@@ -56,8 +56,7 @@ impl InboundTransfers {
             let epoch = layout.epoch(partition);
             if to.contains(&local_id) {
                 let before = before.remove(&partition);
-                let same =
-                    before.filter(|transfer| transfer.epoch == epoch || planted!(KeepCancelledTransfer));
+                let same = before.filter(|transfer| transfer.epoch == epoch);
                 // Removed nodes cannot be sources.
                 let surviving = from.iter().filter(|node| !layout.is_removed(**node)).count();
                 let required_sources =
@@ -122,7 +121,7 @@ impl InboundTransfers {
     pub fn on_received(&mut self, partition: PartitionId, peer: NodeId, fenced: LayoutId) {
         if let Some(transfer) = self.by_partition.get_mut(&partition)
             && transfer.from.contains(&peer)
-            && (fenced >= transfer.epoch || planted!(CountUnfenced))
+            && fenced >= transfer.epoch
         {
             transfer.received_from.insert(peer);
         }

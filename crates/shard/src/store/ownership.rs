@@ -23,7 +23,7 @@
 
 use bytes::Bytes;
 use gramme_api::{HashedKey, is_within};
-use gramme_base::{debug_panic, planted};
+use gramme_base::debug_panic;
 use gramme_object::Object;
 use gramme_ring::{Layout, NodeId, PartitionId};
 use gramme_step::{
@@ -42,9 +42,7 @@ impl ShardStore {
     /// Returns a partition if other nodes may read it: it is owned, or formerly owned and not being dropped
     /// yet.
     pub(super) fn readable(&self, partition: PartitionId) -> Option<&Partition> {
-        self.partitions
-            .get(&partition)
-            .filter(|entry| entry.role() != Role::Dropping || planted!(ServeWhileDropping))
+        self.partitions.get(&partition).filter(|entry| entry.role() != Role::Dropping)
     }
 
     /// Returns `true` if this node has a replica of `partition` that other nodes may read.

@@ -222,10 +222,6 @@ impl Partition {
     /// The seen-set is cleared because the rows will no longer match it. The new `disk_id` makes in-progress
     /// full syncs from this replica fail.
     pub(crate) fn start_dropping(&mut self, disk_id: u64) -> BatchOp {
-        if planted!(ServeWhileDropping) {
-            self.role = Role::Dropping;
-            return self.record();
-        }
         (self.role, self.disk_id, self.seen) = (Role::Dropping, disk_id, SeenSet::new());
         self.ballots = PartitionBallots::default();
         self.retiring.clear();
@@ -544,9 +540,7 @@ impl Partition {
         );
         debug_assert!(!self.retiring.contains(&self.actor), "the current actor is being retired");
         debug_assert!(
-            self.role != Role::Dropping
-                || self.retiring.is_empty() && self.seen.is_empty()
-                || planted!(ServeWhileDropping),
+            self.role != Role::Dropping || self.retiring.is_empty() && self.seen.is_empty(),
             "a partition that is being dropped must have an empty seen-set"
         );
     }
