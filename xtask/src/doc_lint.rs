@@ -39,7 +39,7 @@ fn check_crate(directory: &Path, errors: &mut Vec<String>) -> anyhow::Result<()>
     if STABLE.contains(&&*name) && !readme.contains("\n## When to use it\n") {
         errors.push(format!("crates/{name}/README.md needs a section 'When to use it'"));
     }
-    let crate_root = if name == "node" { "src/main.rs" } else { "src/lib.rs" };
+    let crate_root = if directory.join("src/lib.rs").exists() { "src/lib.rs" } else { "src/main.rs" };
     if !fs::read_to_string(directory.join(crate_root))?.starts_with(INCLUDES) {
         errors.push(format!("crates/{name}/{crate_root} does not begin with {INCLUDES}"));
     }

@@ -12,9 +12,9 @@ use anyhow::{Context, ensure};
 use crate::run::root;
 
 /// The directory with one archive per release.
-pub const FIXTURES: &str = "compatibility/fixtures";
+pub const FIXTURES: &str = "crates/node/compatibility/fixtures";
 /// The directory with the snapshots of interfaces, which have one item per line.
-pub const INTERFACES: &str = "compatibility/interfaces";
+pub const INTERFACES: &str = "crates/node/compatibility/interfaces";
 
 pub fn run() -> anyhow::Result<()> {
     check(&root())
@@ -91,8 +91,8 @@ mod tests {
     use super::*;
 
     const GOLDEN: &str = "crates/wire/tests/golden/messages-1.txt";
-    const SNAPSHOT: &str = "compatibility/interfaces/settings.txt";
-    const FIXTURE: &str = "compatibility/fixtures/0.1.0.tar.gz";
+    const SNAPSHOT: &str = "crates/node/compatibility/interfaces/settings.txt";
+    const FIXTURE: &str = "crates/node/compatibility/fixtures/0.1.0.tar.gz";
     const RELEASED: &str = "a # 1\nb\n";
 
     #[test]
@@ -127,7 +127,7 @@ mod tests {
 
         run("tag v0.1.0");
         assert!(is_tagged(repository, "0.1.0") && !is_tagged(repository, "0.1.1"));
-        assert!(allows("README.md", "") && allows("compatibility/fixtures/0.1.1.tar.gz", "new"));
+        assert!(allows("README.md", "") && allows("crates/node/compatibility/fixtures/0.1.1.tar.gz", "new"));
         for path in [GOLDEN, SNAPSHOT] {
             assert!(allows(path, "new\na # 1\nnew\nb\nnew\n"), "{path}");
             for text in ["a # 1\n", "a # 1\nbb\n", "b\na # 1\n"] {

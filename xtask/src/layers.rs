@@ -73,8 +73,8 @@ pub(crate) fn run() -> anyhow::Result<()> {
     let mut errors = Vec::new();
     for entry in fs::read_dir(root().join("crates"))? {
         let name = entry?.file_name().to_string_lossy().into_owned();
-        // The test harness is not part of the product. It has no layer, so no other crate can depend on it.
-        if name == "testkit" {
+        // These are not part of the product. They have no layer, so no other crate can depend on them.
+        if name == "testkit" || name == "benchmarks" {
             continue;
         }
         check_dependencies(&name, &mut errors)?;

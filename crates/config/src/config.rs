@@ -563,7 +563,7 @@ mod tests {
 
     #[test]
     fn settings_snapshot_is_current() {
-        const SNAPSHOTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../compatibility/interfaces");
+        const SNAPSHOTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../node/compatibility/interfaces");
         let line = |setting: &Setting| match setting.default {
             "" => format!("{}\n", setting.name),
             default => format!("{} # default: {default}\n", setting.name),

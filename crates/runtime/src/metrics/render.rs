@@ -254,7 +254,7 @@ mod tests {
     #[test]
     fn stable_metrics_snapshot_is_current() {
         const POLICY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/compatibility.md");
-        const SNAPSHOTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../compatibility/interfaces");
+        const SNAPSHOTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../node/compatibility/interfaces");
         let policy = std::fs::read_to_string(POLICY).expect("the page exists");
         let section = policy.split("\n#").find(|section| section.starts_with("## Stable metrics\n"));
         let (text, mut lines) = (sample_text(), BTreeSet::new());

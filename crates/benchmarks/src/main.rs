@@ -1,4 +1,4 @@
-//! The measurements of real processes that `cargo xtask bench`, `endurance`, `figures` and `soak` run.
+#![doc = include_str!("../README.md")]
 #![forbid(unsafe_code)]
 #![allow(clippy::print_stdout, reason = "command-line tool")]
 

@@ -36,7 +36,7 @@ impl Host {
     /// mounts end with it.
     pub(super) fn enter(directory: &Path, args: &[String]) -> anyhow::Result<Infallible> {
         let (library, state) = (directory.join("host.so"), directory.join("host"));
-        compile_library("benchmarks/src/endurance/host.c", &library)?;
+        compile_library("crates/benchmarks/src/endurance/host.c", &library)?;
         fs::write(&state, [0; 6])?;
         let error = Command::new(if rustix::process::geteuid().is_root() { "env" } else { "sudo" })
             .args(["unshare", "--mount", "env"])
