@@ -22,7 +22,7 @@ jobs:
             ~/.cargo/registry
             target
           key: ${{ runner.os }}-${{ hashFiles('Cargo.toml', 'Cargo.lock', '.ci/*') }}
-      - run: .github/scripts/prepare-ubuntu age redis-tools strace valgrind
+      - run: .github/scripts/prepare-ubuntu
       - run: .ci/run
 
   # The archives are compiled outside the workspace, so they can share little with the builds of `.ci/run`.

@@ -1,7 +1,7 @@
 //! `cargo xtask cluster`: builds and runs the tests in `crates/node/tests/cluster`.
 //!
-//! A test that needs third-party programs or parameters is in a module named `on_demand`. The default run skips
-//! these modules. Other options and tasks each select one, and pass its parameters in environment variables.
+//! A test that needs third-party programs or parameters is ignored by default. Other options and tasks each select the
+//! ignored tests of one module, and pass their parameters in environment variables.
 
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -13,7 +13,6 @@ use clap::Args as ClapArgs;
 use crate::run::{ALL_BUT_XTASK, build, cargo, cargo_command, output, root, succeeds, text};
 use crate::tools;
 
-const ON_DEMAND: &str = "::on_demand::";
 /// The prefix of the environment variables of parameters. Variables that start with `GRAMME_` configure nodes.
 const PARAMETER_PREFIX: &str = "CLUSTER_TEST_";
 
@@ -63,8 +62,8 @@ pub struct Args {
     /// File to save the history to
     #[arg(long, requires = "jepsen")]
     history: Option<PathBuf>,
-    /// Run only the recipes and the tests of third-party Redis libraries (needs Node.js 20 or micromamba, and
-    /// installs packages from Debian, PyPI and npm)
+    /// Run only the recipes and the tests of third-party Redis libraries (needs `.ci/setup --all`, and Node.js 20 or
+    /// micromamba; downloads packages from PyPI and npm)
     #[arg(long, conflicts_with_all = ["only", "jepsen"])]
     recipes: bool,
     /// Run only the differential test, which compares the replies to random commands and to a corpus of
@@ -77,7 +76,7 @@ pub struct Args {
     /// Run only the backup drill with S3 servers from conda-forge, and measure the size of backups (needs micromamba)
     #[arg(long, conflicts_with_all = ["only", "timed", "recipes", "with_redis", "upgrade_from"])]
     s3: bool,
-    /// Redis or Valkey server to compare with (default: redis-server, which is installed if it is missing)
+    /// Redis or Valkey server to compare with (default: redis-server)
     #[arg(long, requires = "with_redis", value_name = "PROGRAM")]
     reference: Option<PathBuf>,
     /// Seed of the random commands (default: a random seed)
@@ -124,6 +123,25 @@ impl Args {
         }))
     }
 
+    /// Returns the arguments that skip the tests which this machine or binary cannot run, and prints the reasons.
+    fn unsupported_tests(&self) -> Vec<&'static str> {
+        let mut skipped = Vec::new();
+        if !succeeds("unshare", &["--map-root-user", "--mount", "mount", "-t", "tmpfs", "none", "/tmp"]) {
+            skipped.extend(skip("small_disk::", "this machine does not allow mounting a tmpfs"));
+        }
+        if !succeeds("unshare", &["--map-root-user", "--root=/", "true"]) {
+            skipped.extend(skip(
+                "containers::",
+                "this machine does not allow changing a process's root directory",
+            ));
+        }
+        if self.release || self.binary.is_some() {
+            skipped
+                .extend(skip("rolling_upgrade_enables", "optimized builds lack the test-only next version"));
+        }
+        skipped
+    }
+
     /// Returns the parameter that locates the Redis or Valkey server.
     fn reference(&self) -> anyhow::Result<Parameter> {
         let program = self.reference.clone().map_or_else(tools::redis_server, Ok)?;
@@ -153,8 +171,11 @@ impl Args {
 pub fn run(args: &Args) -> anyhow::Result<()> {
     let mut parameters = args.build_programs()?;
     let only = args.only.as_ref().map(|name| name.replace('-', "_"));
-    let filter: Vec<&str> = ["--skip", ON_DEMAND].into_iter().chain(only.as_deref()).collect();
-    let names = list(&filter)?;
+    let mut filter = Vec::from_iter(only.as_deref());
+    let ignored = list(&["--ignored"])?;
+    let mut names = list(&filter)?;
+    names.retain(|name| !ignored.contains(name));
+    ensure!(!names.is_empty(), "these tests run only on demand; see `cargo xtask cluster --help`");
     if args.list {
         println!("{}", names.join("\n"));
         return Ok(());
@@ -164,6 +185,8 @@ pub fn run(args: &Args) -> anyhow::Result<()> {
     }
     if only.is_some() {
         parameters.push(("LONG", true.to_string()));
+    } else {
+        filter.extend(args.unsupported_tests());
     }
     if succeeds("cargo", &["nextest", "--version"]) {
         tools::run(test_command(&["nextest", "run", "--profile", "cluster"], &parameters).args(filter))
@@ -172,17 +195,28 @@ pub fn run(args: &Args) -> anyhow::Result<()> {
     }
 }
 
-/// Runs the tests in the submodule `on_demand` of `module`.
-pub fn run_on_demand(module: &str, parameters: &[Parameter]) -> anyhow::Result<()> {
-    run_tests(&format!("{module}{ON_DEMAND}"), parameters)
+/// Returns the arguments that skip the tests whose name contains `name`, so that they are not reported as passed.
+fn skip(name: &'static str, reason: &str) -> [&'static str; 2] {
+    println!("skipping the tests `{name}`, because {reason}");
+    ["--skip", name]
 }
 
-/// Runs the tests whose name contains `filter`, one at a time and with their output.
-pub(crate) fn run_tests(filter: &str, parameters: &[Parameter]) -> anyhow::Result<()> {
-    let names = list(&[filter])?;
+/// Runs the ignored tests of `module`.
+pub fn run_on_demand(module: &str, parameters: &[Parameter]) -> anyhow::Result<()> {
+    let prefix = format!("{module}::");
+    let mut filter = vec!["--ignored", &prefix];
+    if module == "recipes" && std::env::var_os("JEDIS_CLASSPATH").is_none() {
+        filter.extend(skip("::jedis", "JEDIS_CLASSPATH is not set"));
+    }
+    run_tests(&filter, parameters)
+}
+
+/// Runs the tests that the arguments in `filter` select, one at a time and with their output.
+pub(crate) fn run_tests(filter: &[&str], parameters: &[Parameter]) -> anyhow::Result<()> {
+    list(filter)?;
     let mut command = test_command(&["test"], parameters);
     command.env("PATH", tools::path_with_nodejs()?);
-    tools::run(command.args(["--nocapture", "--test-threads=1"]).args(names))
+    tools::run(command.args(["--nocapture", "--test-threads=1"]).args(filter))
 }
 
 /// Returns a parameter whose value is the absolute form of `path`.

@@ -11,7 +11,7 @@ use crate::{doc_lint, frozen, layers, names, no_std};
 
 /// Strings that source files must not contain. Each is split in two so that this file passes the check.
 const FORBIDDEN: [(&str, &str); 4] =
-    [("TO", "DO"), ("FIX", "ME"), ("#[ig", "nore"), ("#[allow(unsafe", "_code")];
+    [("TO", "DO"), ("FIX", "ME"), ("#[ig", "nore]"), ("#[allow(unsafe", "_code")];
 
 type Check = fn() -> anyhow::Result<()>;
 

@@ -135,21 +135,20 @@ pub fn markdown<const N: usize>(header: [&str; N]) -> Table {
     table
 }
 
-/// Installs the Debian package that provides `program`, unless `program --version` already succeeds.
+/// Fails unless `program --version` succeeds, and names the Debian package that provides the program.
 pub fn require_program(program: &str, package: &str) -> anyhow::Result<()> {
     require_packages(program, &[package], || succeeds(program, &["--version"]))
 }
 
-/// Installs the Debian packages that provide `what`, unless `is_present` already returns `true`.
-pub fn require_packages(what: &str, packages: &[&str], is_present: impl Fn() -> bool) -> anyhow::Result<()> {
-    let args = [&["install", "--yes"], packages].concat();
-    // Tests run in parallel processes, and apt-get fails while another instance is running.
-    let lock = std::fs::File::open(root().join("xtask/Cargo.toml"))?;
-    lock.lock()?;
-    let install = || succeeds("apt-get", &["update"]) && succeeds("apt-get", &args);
+/// Fails unless `is_present` returns `true`, and names the Debian packages that provide `what`.
+pub fn require_packages(
+    what: &str,
+    packages: &[&str],
+    is_present: impl FnOnce() -> bool,
+) -> anyhow::Result<()> {
     ensure!(
-        is_present() || (install() && is_present()),
-        "this task needs {what}; install {} and run it again",
+        is_present(),
+        "this task needs {what}; install {}, or run `.ci/setup --all` to install the packages of all tasks",
         packages.join(" ")
     );
     Ok(())

@@ -23,7 +23,7 @@ pub enum Tool {
     Python { program: &'static str, requirements: &'static [&'static str] },
     /// A program that is compiled from the crate of the same name, unless that version is on the `PATH`.
     Cargo { program: &'static str, version: &'static str, features: &'static str },
-    /// A program from a Debian package, in any version. Installing it requires root privileges.
+    /// A program from a Debian package, in any version. It must already be installed.
     Debian { program: &'static str, package: &'static str },
     /// A program from the first of these Debian packages that exists, unless it is on the `PATH`. The package is
     /// only unpacked, because installing it would start a server.
@@ -138,7 +138,7 @@ pub fn python() -> anyhow::Result<PathBuf> {
     Ok(python_dir().join("bin/python3"))
 }
 
-/// Creates a Python virtual environment. Installs Python if it is missing.
+/// Creates a Python virtual environment.
 pub fn create_venv(directory: &Path) -> anyhow::Result<()> {
     require_packages("Python with venv", &["python3-venv"], || {
         succeeds("python3", &["-c", "import ensurepip"])
@@ -160,7 +160,7 @@ pub fn npm_install(directory: &Path, args: &[&str]) -> anyhow::Result<()> {
     output("npm", &[&["install", "--prefix", text(directory)?], args].concat()).map(drop)
 }
 
-/// Installs `redis-server` if it is missing, and returns the path or name with which to run it.
+/// Returns the path or name with which to run `redis-server`.
 pub fn redis_server() -> anyhow::Result<PathBuf> {
     if succeeds("redis-server", &["--version"]) {
         return Ok("redis-server".into());

@@ -62,7 +62,7 @@ pub fn run_current_test(timeout: Duration) -> anyhow::Result<()> {
     let writer = File::create(&output)?;
     let reader = File::open(&output)?;
     let mut child = Command::new(std::env::current_exe()?)
-        .args([name, "--exact", "--nocapture", "--quiet"])
+        .args([name, "--exact", "--include-ignored", "--nocapture", "--quiet"])
         .env(STARTED_FILE_ENV, &started)
         .env("TMPDIR", directory.path())
         .process_group(0)

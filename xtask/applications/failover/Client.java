@@ -1,6 +1,6 @@
 // Fails over with Jedis in Sentinel mode. Usage: Client.java HOST:PORT...
 //
-// crates/node/tests/cluster/recipes/on_demand/failover.rs describes the input and output.
+// crates/node/tests/cluster/recipes/failover.rs describes the input and output.
 import java.io.FileInputStream;
 import java.security.KeyStore;
 import java.security.cert.CertificateFactory;

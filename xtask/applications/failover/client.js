@@ -1,6 +1,6 @@
 // Fails over with ioredis or node-redis. Usage: client.js CLIENT HOST:PORT...
 //
-// crates/node/tests/cluster/recipes/on_demand/failover.rs describes the input and output.
+// crates/node/tests/cluster/recipes/failover.rs describes the input and output.
 const { once } = require("node:events");
 const fs = require("node:fs");
 const { setTimeout: sleep } = require("node:timers/promises");

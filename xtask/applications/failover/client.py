@@ -1,6 +1,6 @@
 """Fails over with redis-py. Usage: client.py sentinel|cluster|proxy HOST:PORT...
 
-crates/node/tests/cluster/recipes/on_demand/failover.rs describes the input and output.
+crates/node/tests/cluster/recipes/failover.rs describes the input and output.
 """
 import os
 import sys

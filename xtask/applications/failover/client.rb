@@ -1,6 +1,6 @@
 # Fails over with redis-rb in Sentinel mode. Usage: client.rb HOST:PORT...
 #
-# crates/node/tests/cluster/recipes/on_demand/failover.rs describes the input and output.
+# crates/node/tests/cluster/recipes/failover.rs describes the input and output.
 require "redis"
 
 $stdout.sync = true

@@ -1,6 +1,6 @@
 // Counts visits with Node.js frameworks. Usage: node frameworks.js REDIS_URL
 //
-// crates/node/tests/cluster/recipes/on_demand/failover.rs describes the input and output.
+// crates/node/tests/cluster/recipes/failover.rs describes the input and output.
 const assert = require("node:assert");
 const { once } = require("node:events");
 const readline = require("node:readline");

@@ -1,7 +1,7 @@
 <?php
 // Counts visits with Laravel's cache and PHP's sessions. Usage: php frameworks.php REDIS_URL
 //
-// crates/node/tests/cluster/recipes/on_demand/failover.rs describes the input and output.
+// crates/node/tests/cluster/recipes/failover.rs describes the input and output.
 require 'Illuminate/autoload.php';
 
 use Illuminate\Cache\{RateLimiter, RedisStore, Repository};

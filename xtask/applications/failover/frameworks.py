@@ -1,6 +1,6 @@
 """Counts visits with Python frameworks. Usage: frameworks.py REDIS_URL
 
-crates/node/tests/cluster/recipes/on_demand/failover.rs describes the input and output.
+crates/node/tests/cluster/recipes/failover.rs describes the input and output.
 """
 import sys
 from time import monotonic, sleep

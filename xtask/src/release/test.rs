@@ -40,7 +40,7 @@ pub(super) fn run(artifacts: &Path, targets: &[Target]) -> anyhow::Result<()> {
         }
         if is_linux && target.is_native() {
             let image = path_parameter("IMAGE", &artifacts.join(image::archive_name()))?;
-            run_tests("containers::", &[image]).context("the image failed")?;
+            run_tests(&["containers::"], &[image]).context("the image failed")?;
         }
         println!("passed: {triple}");
     }

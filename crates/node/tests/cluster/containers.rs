@@ -20,7 +20,7 @@ use rustix::process::Signal;
 use serde_json::Value;
 use xtask::cluster::parameter;
 use xtask::release::{Target, image};
-use xtask::run::{ChildGuard, output, succeeds, text};
+use xtask::run::{ChildGuard, output, text};
 
 /// A host name by which clients reach the containers.
 const ALLOWED_HOST: &str = "store.example.org";
@@ -39,12 +39,6 @@ fn dev_cluster_is_reachable_from_outside() -> anyhow::Result<()> {
 
 /// Runs `test` with containers named `n1`, `n2`, …. Their image is the parameter `IMAGE`, or else a new one.
 fn with_containers<const N: usize>(test: fn(&[Container; N]) -> anyhow::Result<()>) -> anyhow::Result<()> {
-    if !succeeds("unshare", &["--map-root-user", "--root=/", "true"]) {
-        println!(
-            "skipping the image test because this machine does not allow changing a process's root directory"
-        );
-        return Ok(());
-    }
     let here = tempfile::tempdir()?;
     let image = parameter("IMAGE")
         .or_else(|_| image::make(&[(Target::native_linux(), gramme().to_owned())], &[], None, here.path()))?;

@@ -7,6 +7,7 @@ mod address_change;
 mod archive;
 mod auth;
 mod backup;
+mod browser;
 mod causality;
 mod cloned_node;
 mod command_line;
@@ -36,6 +37,7 @@ mod own_certificate;
 mod packages;
 mod production_guide;
 mod protocol;
+mod recipes;
 mod redis;
 mod revocation;
 mod riak;
@@ -50,10 +52,3 @@ mod unsafe_recovery;
 mod upgrade;
 mod watches;
 mod wheel;
-
-mod browser {
-    mod on_demand;
-}
-mod recipes {
-    mod on_demand;
-}

@@ -144,7 +144,7 @@ fn security_page_works() -> anyhow::Result<()> {
     run_bootstrap_page("docs/security.md")
 }
 
-/// Installs the clients that the documented commands use, if they are missing.
+/// Checks for the clients that the documented commands use.
 pub(super) fn require_clients() -> anyhow::Result<()> {
     xtask::run::require_program("curl", "curl")?;
     xtask::run::require_program("redis-cli", "redis-tools")

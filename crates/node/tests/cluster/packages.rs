@@ -30,18 +30,14 @@ fn service_forms_a_cluster() -> anyhow::Result<()> {
     test(gramme(), &read("gramme.service")?, &read("gramme.toml")?)
 }
 
-mod on_demand {
-    use super::*;
-
-    #[test]
-    fn packaged_service_forms_a_cluster() -> anyhow::Result<()> {
-        supervise!();
-        let package: PathBuf = parameter("PACKAGE")?;
-        let read = |path: &str| fs::read_to_string(package.join(path));
-        let (unit, config) =
-            (read("usr/lib/systemd/system/gramme.service")?, read("etc/gramme/gramme.toml")?);
-        test(&package.join("usr/bin/gramme"), &unit, &config)
-    }
+#[test]
+#[ignore = "run by `cargo xtask release --test`"]
+fn packaged_service_forms_a_cluster() -> anyhow::Result<()> {
+    supervise!();
+    let package: PathBuf = parameter("PACKAGE")?;
+    let read = |path: &str| fs::read_to_string(package.join(path));
+    let (unit, config) = (read("usr/lib/systemd/system/gramme.service")?, read("etc/gramme/gramme.toml")?);
+    test(&package.join("usr/bin/gramme"), &unit, &config)
 }
 
 /// Runs a cluster of the binary `gramme`, given the contents of the unit and the configuration file.

@@ -12,7 +12,7 @@ use gramme_testkit::disk_faults::{Shim, largest_table};
 use gramme_testkit::redis::RawClient;
 use gramme_testkit::{TestCluster, supervise, wait_for};
 use rustix::process::Signal;
-use xtask::run::{ChildGuard, output, succeeds, text};
+use xtask::run::{ChildGuard, output, text};
 
 use crate::damage::{break_block, flip, wait_for_check};
 
@@ -27,7 +27,7 @@ const LOW_FREE_BYTES: u64 = 30 << 20;
 #[test]
 fn overwrites_are_accepted_on_a_full_disk() -> anyhow::Result<()> {
     supervise!();
-    let Some(node) = Node::start(1, "fjall", 64)? else { return Ok(()) };
+    let node = Node::start(1, "fjall", 64)?;
     overwrites_are_never_rejected(&node)?;
     overwrites_continue_after_filling(&node)
 }
@@ -35,7 +35,7 @@ fn overwrites_are_accepted_on_a_full_disk() -> anyhow::Result<()> {
 #[test]
 fn fjall_frees_its_log_and_then_rejects_only_new_data() -> anyhow::Result<()> {
     supervise!();
-    let Some(node) = Node::start(1, "fjall", 256)? else { return Ok(()) };
+    let node = Node::start(1, "fjall", 256)?;
     log_is_deleted_to_free_space(&node)?;
     writes_that_add_no_data_are_accepted(&node)
 }
@@ -43,7 +43,7 @@ fn fjall_frees_its_log_and_then_rejects_only_new_data() -> anyhow::Result<()> {
 #[test]
 fn sled_frees_its_log_and_then_rejects_only_new_data() -> anyhow::Result<()> {
     supervise!();
-    let Some(node) = Node::start(1, "sled", 256)? else { return Ok(()) };
+    let node = Node::start(1, "sled", 256)?;
     log_is_deleted_to_free_space(&node)?;
     writes_that_add_no_data_are_accepted(&node)
 }
@@ -52,7 +52,7 @@ fn sled_frees_its_log_and_then_rejects_only_new_data() -> anyhow::Result<()> {
 fn deletes_free_space_after_restarts_although_no_compaction_fits() -> anyhow::Result<()> {
     supervise!();
     const KEYS: u64 = 250;
-    let Some(mut node) = Node::start(1, "fjall", 128)? else { return Ok(()) };
+    let mut node = Node::start(1, "fjall", 128)?;
     (0..KEYS).try_for_each(|key| node.put(key))?;
     node.cluster.stop(0, Signal::TERM)?;
     node.fill("filler", 14 << 20)?;
@@ -72,7 +72,7 @@ fn deletes_free_space_after_restarts_although_no_compaction_fits() -> anyhow::Re
 #[test]
 fn node_restarts_and_serves_reads_without_any_free_space() -> anyhow::Result<()> {
     supervise!();
-    let Some(mut node) = Node::start(1, "fjall", 256)? else { return Ok(()) };
+    let mut node = Node::start(1, "fjall", 256)?;
     (0..30).try_for_each(|key| node.put(key))?;
     let mut fillers = Vec::new();
     for round in 0..3 {
@@ -92,7 +92,7 @@ fn node_restarts_and_serves_reads_without_any_free_space() -> anyhow::Result<()>
 #[test]
 fn repair_that_does_not_fit_is_reported_and_waits_for_space() -> anyhow::Result<()> {
     supervise!();
-    let Some(mut node) = Node::start(3, "fjall", 1_024)? else { return Ok(()) };
+    let mut node = Node::start(3, "fjall", 1_024)?;
     (0..150).try_for_each(|key| node.put(key))?;
     node.cluster.stop(0, Signal::TERM)?;
     flip(&largest_table(&node.disk)?, 3_000_000)?;
@@ -119,7 +119,7 @@ fn repair_that_does_not_fit_is_reported_and_waits_for_space() -> anyhow::Result<
 #[test]
 fn node_that_cannot_open_store_reports_required_space() -> anyhow::Result<()> {
     supervise!();
-    let Some(mut node) = Node::start(3, "fjall", 256)? else { return Ok(()) };
+    let mut node = Node::start(3, "fjall", 256)?;
     (0..10).try_for_each(|key| node.put(key))?;
     node.cluster.kill(0)?;
     let (shim, data_dir) = (Shim::build()?, format!("data_dir={}", node.disk.display()));
@@ -215,12 +215,7 @@ struct Node {
 }
 
 impl Node {
-    /// Starts the node. Returns `None` if this machine does not allow mounting a tmpfs.
-    fn start(nodes: usize, engine: &str, mebibytes: u32) -> anyhow::Result<Option<Self>> {
-        if !succeeds("unshare", &[&UNSHARE_ARGS[..], &["mount", "-t", "tmpfs", "none", "/tmp"]].concat()) {
-            println!("skipping the small disk test because this machine does not allow mounting a tmpfs");
-            return Ok(None);
-        }
+    fn start(nodes: usize, engine: &str, mebibytes: u32) -> anyhow::Result<Self> {
         let mut cluster = TestCluster::builder(nodes).engine(engine).start()?;
         cluster.stop(0, Signal::TERM)?;
         let directory = cluster.node_dir(0);
@@ -237,7 +232,7 @@ impl Node {
         wait_for("the disk is mounted", || directory.join("mounted").exists())?;
         let mut node = Self { cluster, _process: process, disk };
         node.resume()?;
-        Ok(Some(node))
+        Ok(node)
     }
 
     fn resume(&mut self) -> anyhow::Result<()> {

@@ -80,12 +80,6 @@ impl<'a> Release<'a> {
 #[test]
 fn rolling_upgrade_enables_the_next_version() -> anyhow::Result<()> {
     supervise!();
-    if parameter::<PathBuf>("BINARY").is_ok() {
-        println!(
-            "skipping the upgrade test because optimized builds do not support the test-only next version"
-        );
-        return Ok(());
-    }
     let client = &example("test_next");
     let old = Release::new(gramme());
     let new = Release { environment: TEST_NEXT, ..old };
@@ -326,12 +320,9 @@ fn version(gramme: &Path) -> anyhow::Result<String> {
     Ok(String::from_utf8(output.stdout)?.trim().to_owned())
 }
 
-mod on_demand {
-    use super::*;
-
-    #[test]
-    fn upgrade_and_downgrade_lose_no_write() -> anyhow::Result<()> {
-        supervise!();
-        run_from(&parameter::<PathBuf>("PREVIOUS")?, gramme())
-    }
+#[test]
+#[ignore = "run by `cargo xtask cluster --upgrade-from`"]
+fn upgrade_and_downgrade_lose_no_write() -> anyhow::Result<()> {
+    supervise!();
+    run_from(&parameter::<PathBuf>("PREVIOUS")?, gramme())
 }

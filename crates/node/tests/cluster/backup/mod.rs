@@ -6,7 +6,7 @@
 
 mod drill;
 mod faulty_proxy;
-mod on_demand;
+mod s3;
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{TcpListener, TcpStream};
@@ -26,7 +26,7 @@ const KEYS: usize = 600;
 /// The TTL of the expiring test value: one day.
 const TTL_SECONDS: &str = "86400";
 
-/// Installs the programs that the commands on the page about backups need.
+/// Checks for the programs that the commands on the page about backups need.
 pub(super) fn require_programs() -> anyhow::Result<()> {
     super::operations::require_clients()?;
     xtask::run::require_program("age-keygen", "age")

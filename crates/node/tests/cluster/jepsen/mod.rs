@@ -49,16 +49,13 @@ fn history_is_valid_under_faults_with_sled() -> anyhow::Result<()> {
     run(TestCluster::builder(3).engine("sled"), Duration::from_secs(15), 1_000, None)
 }
 
-mod on_demand {
-    use super::*;
-
-    #[test]
-    fn long_history_is_valid_under_faults() -> anyhow::Result<()> {
-        supervise!(Duration::MAX);
-        let cluster = TestCluster::builder(parameter("NODES")?).engine(&parameter::<String>("ENGINE")?);
-        let keep: Option<PathBuf> = parameter("HISTORY").ok();
-        run(cluster, Duration::from_secs(parameter("SECONDS")?), parameter("RATE")?, keep.as_deref())
-    }
+#[test]
+#[ignore = "run by `cargo xtask cluster --jepsen`"]
+fn long_history_is_valid_under_faults() -> anyhow::Result<()> {
+    supervise!(Duration::MAX);
+    let cluster = TestCluster::builder(parameter("NODES")?).engine(&parameter::<String>("ENGINE")?);
+    let keep: Option<PathBuf> = parameter("HISTORY").ok();
+    run(cluster, Duration::from_secs(parameter("SECONDS")?), parameter("RATE")?, keep.as_deref())
 }
 
 /// Runs the test at `rate` requests per second, and saves the history to `keep` if it is set.

@@ -40,14 +40,11 @@ fn strict_keys_are_linearizable_under_faults() -> anyhow::Result<()> {
     run(Duration::from_secs(15), false)
 }
 
-mod on_demand {
-    use super::*;
-
-    #[test]
-    fn only_strict_keys_are_linearizable() -> anyhow::Result<()> {
-        supervise!(Duration::MAX);
-        run(Duration::from_secs(parameter("SECONDS")?), parameter("PLAIN")?)
-    }
+#[test]
+#[ignore = "run by `cargo xtask cluster --linearizability`"]
+fn only_strict_keys_are_linearizable() -> anyhow::Result<()> {
+    supervise!(Duration::MAX);
+    run(Duration::from_secs(parameter("SECONDS")?), parameter("PLAIN")?)
 }
 
 /// Injects faults for `duration`. With `is_plain`, uses plain keys and fails unless it finds a violation.

@@ -343,12 +343,9 @@ fn measure(label: &str, keys: usize, command: &mut Command) -> anyhow::Result<()
     Ok(())
 }
 
-mod on_demand {
-    use super::*;
-
-    #[test]
-    fn keys_survive_a_round_trip_from_redis() -> anyhow::Result<()> {
-        supervise!(std::time::Duration::MAX);
-        long(&parameter::<String>("REFERENCE")?, parameter("KEYS")?)
-    }
+#[test]
+#[ignore = "run by `cargo xtask cluster --migration`"]
+fn keys_survive_a_round_trip_from_redis() -> anyhow::Result<()> {
+    supervise!(std::time::Duration::MAX);
+    long(&parameter::<String>("REFERENCE")?, parameter("KEYS")?)
 }

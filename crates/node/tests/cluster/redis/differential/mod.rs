@@ -36,15 +36,12 @@ const OPTIONAL_WORDS: [(&str, &str); 4] = [
     ("DELIFEQ", "DELIFEQ probe a"),
 ];
 
-mod on_demand {
-    use super::*;
-
-    #[test]
-    fn replies_match_the_reference() -> anyhow::Result<()> {
-        supervise!(std::time::Duration::MAX);
-        let seed = parameter("SEED").unwrap_or_else(|_| rand::random());
-        run(&parameter::<String>("REFERENCE")?, seed, parameter("KEYS")?)
-    }
+#[test]
+#[ignore = "run by `cargo xtask cluster --differential`"]
+fn replies_match_the_reference() -> anyhow::Result<()> {
+    supervise!(std::time::Duration::MAX);
+    let seed = parameter("SEED").unwrap_or_else(|_| rand::random());
+    run(&parameter::<String>("REFERENCE")?, seed, parameter("KEYS")?)
 }
 
 /// Connects to a server, and selects the given version of the protocol.

@@ -65,6 +65,7 @@ impl Browser {
 }
 
 #[test]
+#[ignore = "run by `cargo xtask browser`"]
 fn console_shows_each_page_and_state_accessibly() -> anyhow::Result<()> {
     // Each of the nearly 40 checks starts a browser, and takes half a minute on a busy machine.
     supervise!(Duration::from_mins(30));

@@ -55,6 +55,7 @@ fn node(client: &str) -> anyhow::Result<Command> {
 }
 
 #[test]
+#[ignore = "run by `cargo xtask cluster --recipes`"]
 fn redis_py() -> anyhow::Result<()> {
     supervise!(TIMEOUT);
     check("redis-py", Mode::Sentinel, &mut python("sentinel")?, &FAULTS)?;
@@ -63,6 +64,7 @@ fn redis_py() -> anyhow::Result<()> {
 }
 
 #[test]
+#[ignore = "run by `cargo xtask cluster --recipes`"]
 fn ioredis() -> anyhow::Result<()> {
     supervise!(TIMEOUT);
     check("ioredis", Mode::Sentinel, &mut node("ioredis")?, &[&FAULTS[..], &[Fault::Freeze]].concat())?;
@@ -70,12 +72,14 @@ fn ioredis() -> anyhow::Result<()> {
 }
 
 #[test]
+#[ignore = "run by `cargo xtask cluster --recipes`"]
 fn node_redis() -> anyhow::Result<()> {
     supervise!(TIMEOUT);
     check("node-redis", Mode::Sentinel, &mut node("node-redis")?, &FAULTS)
 }
 
 #[test]
+#[ignore = "run by `cargo xtask cluster --recipes`"]
 fn redis_rb() -> anyhow::Result<()> {
     supervise!(TIMEOUT);
     require_packages("redis-rb", &["ruby-redis"], || succeeds("ruby", &["-e", "require 'redis'"]))?;
@@ -84,12 +88,11 @@ fn redis_rb() -> anyhow::Result<()> {
 
 /// Debian has no package of Jedis, so this test needs its class path.
 #[test]
+#[ignore = "run by `cargo xtask cluster --recipes`"]
 fn jedis() -> anyhow::Result<()> {
     supervise!(TIMEOUT);
-    let Ok(classes) = std::env::var("JEDIS_CLASSPATH") else {
-        println!("Jedis was not tested; set JEDIS_CLASSPATH to its files and those of its dependencies");
-        return Ok(());
-    };
+    let classes =
+        std::env::var("JEDIS_CLASSPATH").context("set JEDIS_CLASSPATH to Jedis and its dependencies")?;
     check(
         "Jedis",
         Mode::Sentinel,
@@ -165,6 +168,7 @@ fn fail_over(cluster: &mut TestCluster, client: &mut Command, fault: Fault) -> a
 ///
 /// For each line of input, a program makes one more visit with each framework, checks that none was lost, and prints `ok`.
 #[test]
+#[ignore = "run by `cargo xtask cluster --recipes`"]
 fn frameworks_keep_large_values() -> anyhow::Result<()> {
     supervise!(TIMEOUT);
     let packages = install()?;

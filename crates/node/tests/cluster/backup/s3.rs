@@ -92,6 +92,7 @@ impl Drop for Server {
 }
 
 #[test]
+#[ignore = "run by `cargo xtask cluster --s3`"]
 fn flushed_database_is_restored_from_s3() -> anyhow::Result<()> {
     supervise!();
     super::require_programs()?;
@@ -101,6 +102,7 @@ fn flushed_database_is_restored_from_s3() -> anyhow::Result<()> {
 }
 
 #[test]
+#[ignore = "run by `cargo xtask cluster --s3`"]
 fn backups_survive_faults_of_service() -> anyhow::Result<()> {
     supervise!();
     let cluster = TestCluster::start(1)?;
@@ -144,6 +146,7 @@ fn backups_survive_faults_of_service() -> anyhow::Result<()> {
 }
 
 #[test]
+#[ignore = "run by `cargo xtask cluster --s3`"]
 fn schedule_keeps_backup_that_is_being_restored() -> anyhow::Result<()> {
     supervise!();
     let cluster = TestCluster::start(1)?;
@@ -179,6 +182,7 @@ fn schedule_keeps_backup_that_is_being_restored() -> anyhow::Result<()> {
 
 /// Prints the sizes of a full and an incremental backup over TLS, and checks retention and configuration errors.
 #[test]
+#[ignore = "run by `cargo xtask cluster --s3`"]
 fn increment_is_small() -> anyhow::Result<()> {
     const KEYS: usize = 100_000;
     supervise!();

@@ -60,24 +60,28 @@ fn require_php() -> anyhow::Result<()> {
 }
 
 #[test]
+#[ignore = "run by `cargo xtask cluster --recipes`"]
 fn redis_py_lock_is_exclusive_under_faults() -> anyhow::Result<()> {
     supervise!(TIMEOUT);
     strict_lock::run(&Path::new(&install()?).join("bin/python"))
 }
 
 #[test]
+#[ignore = "run by `cargo xtask cluster --recipes`"]
 fn redis_clients_examples_work() -> anyhow::Result<()> {
     supervise!(TIMEOUT);
     run_page("docs/redis-clients.md")
 }
 
 #[test]
+#[ignore = "run by `cargo xtask cluster --recipes`"]
 fn recipes_examples_work() -> anyhow::Result<()> {
     supervise!(TIMEOUT);
     run_page("docs/recipes.md")
 }
 
 #[test]
+#[ignore = "run by `cargo xtask cluster --recipes`"]
 fn network_partition_tutorial_examples_work() -> anyhow::Result<()> {
     supervise!(TIMEOUT);
     run_page("docs/network-partition-tutorial.md")
@@ -98,6 +102,7 @@ fn run_page(page: &str) -> anyhow::Result<()> {
 /// Runs unmodified locks and rate limiters with clients at three nodes. `expected.txt` is the output of the same
 /// programs with Redis 7.0.15.
 #[test]
+#[ignore = "run by `cargo xtask cluster --recipes`"]
 fn locks_and_rate_limiters_behave_as_with_redis() -> anyhow::Result<()> {
     supervise!(TIMEOUT);
     let packages = &install()?;
@@ -116,6 +121,7 @@ fn locks_and_rate_limiters_behave_as_with_redis() -> anyhow::Result<()> {
 
 /// Runs three Socket.IO servers whose Redis adapters are connected to different nodes.
 #[test]
+#[ignore = "run by `cargo xtask cluster --recipes`"]
 fn socket_io_broadcasts_across_nodes() -> anyhow::Result<()> {
     supervise!(TIMEOUT);
     let packages = &install()?;
@@ -131,6 +137,7 @@ fn socket_io_broadcasts_across_nodes() -> anyhow::Result<()> {
 
 /// Runs the network partition tutorial with the Rust implementation of the shop instead of the Python one.
 #[test]
+#[ignore = "run by `cargo xtask cluster --recipes`"]
 fn tutorial_works_with_the_rust_shop() -> anyhow::Result<()> {
     supervise!(TIMEOUT);
     let packages = &install()?;
@@ -152,6 +159,7 @@ fn tutorial_works_with_the_rust_shop() -> anyhow::Result<()> {
 /// Generates Python and TypeScript clients from `/openapi.yaml`, and tests put, merge, get, delete and range
 /// queries with each.
 #[test]
+#[ignore = "run by `cargo xtask cluster --recipes`"]
 fn generated_clients_work() -> anyhow::Result<()> {
     supervise!(TIMEOUT);
     let packages = &install()?;
