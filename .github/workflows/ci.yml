@@ -59,7 +59,7 @@ jobs:
         with: { persist-credentials: false }
       - run: .github/scripts/install-rust
       - run: brew install redis
-      - run: cargo build --locked --profile quick --package gramme-node
-      - run: .github/scripts/test-dev target/quick/gramme
+      - run: cargo build --locked --package gramme-node
+      - run: .github/scripts/test-dev target/debug/gramme
       # The default limit on open files is too low for tests that run in parallel.
       - run: ulimit -n 10240 && cargo xtask test

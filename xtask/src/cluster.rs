@@ -10,9 +10,10 @@ use std::str::FromStr;
 use anyhow::{Context, ensure};
 use clap::Args as ClapArgs;
 
-use crate::run::{ALL_BUT_XTASK, build, cargo, cargo_command, output, root, succeeds, text};
+use crate::run::{ALL_BUT_XTASK, CI_PROFILE, build, cargo, cargo_command, output, root, succeeds, text};
 use crate::tools;
 
+const CARGO_TEST: [&str; 3] = ["test", "--profile", CI_PROFILE];
 /// The prefix of the environment variables of parameters. Variables that start with `GRAMME_` configure nodes.
 const PARAMETER_PREFIX: &str = "CLUSTER_TEST_";
 
@@ -189,9 +190,15 @@ pub fn run(args: &Args) -> anyhow::Result<()> {
         filter.extend(args.unsupported_tests());
     }
     if succeeds("cargo", &["nextest", "--version"]) {
-        tools::run(test_command(&["nextest", "run", "--profile", "cluster"], &parameters).args(filter))
+        tools::run(
+            test_command(
+                &["nextest", "run", "--profile", "cluster", "--cargo-profile", CI_PROFILE],
+                &parameters,
+            )
+            .args(filter),
+        )
     } else {
-        tools::run(test_command(&["test"], &parameters).args(filter).arg("--test-threads=3"))
+        tools::run(test_command(&CARGO_TEST, &parameters).args(filter).arg("--test-threads=3"))
     }
 }
 
@@ -214,7 +221,7 @@ pub fn run_on_demand(module: &str, parameters: &[Parameter]) -> anyhow::Result<(
 /// Runs the tests that the arguments in `filter` select, one at a time and with their output.
 pub(crate) fn run_tests(filter: &[&str], parameters: &[Parameter]) -> anyhow::Result<()> {
     list(filter)?;
-    let mut command = test_command(&["test"], parameters);
+    let mut command = test_command(&CARGO_TEST, parameters);
     command.env("PATH", tools::path_with_nodejs()?);
     tools::run(command.args(["--nocapture", "--test-threads=1"]).args(filter))
 }
@@ -242,7 +249,8 @@ fn test_command(runner: &[&str], parameters: &[Parameter]) -> std::process::Comm
 
 /// Builds the tests, and returns the names that `filter` selects. Unlike `cargo test`, fails if there are none.
 fn list(filter: &[&str]) -> anyhow::Result<Vec<String>> {
-    let listed = test_command(&["test"], &[]).arg("--list").args(filter).stderr(Stdio::inherit()).output()?;
+    let listed =
+        test_command(&CARGO_TEST, &[]).arg("--list").args(filter).stderr(Stdio::inherit()).output()?;
     ensure!(listed.status.success(), "cannot build the cluster tests");
     let listed = String::from_utf8(listed.stdout)?;
     let names: Vec<_> =

@@ -128,6 +128,6 @@ fn doc() -> anyhow::Result<()> {
 /// Runs the unit tests that compare the reference pages and snapshots with the code, in the mode in which they rewrite them.
 fn reference() -> anyhow::Result<()> {
     let names = ["--", "reference_page_is_current", "snapshot_is_current"];
-    let test = [&["test", "--locked", "--lib"], &run::ALL_BUT_XTASK[..], &names];
+    let test = [&["test", "--locked", "--lib"][..], &names[..]];
     run::cargo_with(&test.concat(), &[("UPDATE_REFERENCE", "1")])
 }

@@ -13,6 +13,9 @@ use comfy_table::{Table, presets};
 /// recompile them.
 pub const ALL_BUT_XTASK: [&str; 3] = ["--workspace", "--exclude", "xtask"];
 
+/// The profile of `.ci/profile.toml`, which optimizes the crates in which long tests spend their time.
+pub const CI_PROFILE: &str = "ci";
+
 /// Returns the root directory of the workspace.
 pub fn root() -> PathBuf {
     let manifest = Path::new(env!("CARGO_MANIFEST_DIR"));
@@ -99,14 +102,14 @@ static BUILT: Mutex<Vec<String>> = Mutex::new(Vec::new());
 
 /// Builds a binary and returns its path. An optimized build uses the `dist` profile, as the packages do.
 pub fn build(package: &str, selector: &[&str], is_optimized: bool) -> anyhow::Result<PathBuf> {
-    build_as(package, selector, if is_optimized { "dist" } else { "dev" })
+    build_as(package, selector, if is_optimized { "dist" } else { CI_PROFILE })
 }
 
 /// Builds a binary with the given cargo profile and returns its path.
 pub fn build_as(package: &str, selector: &[&str], profile: &str) -> anyhow::Result<PathBuf> {
-    let mut args = vec!["build", "--locked"];
-    if profile != "dev" {
-        args.extend(["--profile", profile, "--package", package]);
+    let mut args = vec!["build", "--locked", "--profile", profile];
+    if profile != CI_PROFILE {
+        args.extend(["--package", package]);
         args.extend(selector);
     } else {
         // Build the whole workspace, as the tests do. Building a single package would enable different
@@ -120,7 +123,7 @@ pub fn build_as(package: &str, selector: &[&str], profile: &str) -> anyhow::Resu
         cargo(&args)?;
         built.push(command);
     }
-    let profile = target().join(if profile == "dev" { "debug" } else { profile });
+    let profile = target().join(profile);
     Ok(match selector {
         ["--example", name] => profile.join("examples").join(name),
         ["--bin", name] => profile.join(name),

@@ -30,7 +30,7 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
         command
     } else {
         // Both profiles enable debug assertions and overflow checks, so the simulation tests those too.
-        let profile = if args.seeds >= MIN_SEEDS_FOR_SOAK_PROFILE { "soak" } else { "dev" };
+        let profile = if args.seeds >= MIN_SEEDS_FOR_SOAK_PROFILE { "soak" } else { run::CI_PROFILE };
         Command::new(run::build_as("gramme-sim", &["--bin", "gramme-sim"], profile)?)
     };
     let status = command.args(std::env::args_os().skip(2)).current_dir(run::root()).status();

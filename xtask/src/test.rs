@@ -1,16 +1,22 @@
 //! `cargo xtask test`: runs the tests of all crates, or of a selected crate or test.
 
-use crate::run::{ALL_BUT_XTASK, cargo, root, succeeds};
+use crate::run::{ALL_BUT_XTASK, CI_PROFILE, cargo, cargo_with, root, succeeds};
+
+/// The variables that select the full sizes of `gramme_base::test_size!` and of property tests.
+const FULL_SIZES: [(&str, &str); 2] = [("FULL_TESTS", "1"), ("PROPTEST_CASES", "256")];
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     /// Build and test only this crate, for example `replica`
     #[arg(short, long, value_name = "CRATE")]
     package: Option<String>,
+    /// Run the tests at their full sizes with an optimized build, and include the slow ones, the examples and xtask
+    #[arg(long)]
+    full: bool,
     /// Run only tests whose name contains one of these strings
     names: Vec<String>,
     /// Skip tests whose name contains NAME
-    #[arg(long, value_name = "NAME", conflicts_with = "rest")]
+    #[arg(long, value_name = "NAME")]
     skip: Option<String>,
     /// Arguments for the test runner
     #[arg(last = true)]
@@ -21,28 +27,44 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
     let package = args.package.as_deref().map(|name| name.trim_start_matches("gramme-"));
     let full_name =
         package.map(|name| if name == "xtask" { name.to_owned() } else { format!("gramme-{name}") });
-    let scope = full_name.as_ref().map_or_else(|| ALL_BUT_XTASK.to_vec(), |name| vec!["--package", name]);
-    let named: Vec<_> = args.names.iter().chain(&args.rest).map(String::as_str).collect();
-    let skipped = args.skip.as_deref().map_or_else(Vec::new, |name| vec!["--", "--skip", name]);
-    if package.is_none() {
-        println!("Building and running the tests of all crates, which takes many minutes.");
-        println!("To test one crate, run for example `cargo xtask test -p ring`.");
-    }
-    let has_nextest = succeeds("cargo", &["nextest", "--version"]);
-    let runner: &[_] = if has_nextest { &["nextest", "run"] } else { &["test", "--all-targets"] };
-    let run = |scope: &[&str]| cargo(&[runner, scope, &["--locked"], &named, &skipped].concat());
-    // These run first, so that the output does not end with an empty summary if `names` selects none of them.
-    if package.is_none() {
-        run(&["--package", "xtask", "--no-tests=pass"][..if has_nextest { 3 } else { 2 }])?;
-    }
-    run(&scope)?;
-    // The runners above skip doctests. Run them separately, unless tests were selected by name.
-    let has_library = package.is_none_or(|name| root().join(format!("crates/{name}/src/lib.rs")).is_file());
-    if named.is_empty() && has_library {
-        cargo(&[&["test", "--doc", "--locked"], &scope[..]].concat())
+    let scope = match &full_name {
+        Some(name) => vec!["--package", name],
+        None if args.full => ALL_BUT_XTASK.to_vec(),
+        // The other packages enable features of dependencies that `cargo dev` has built without them.
+        None => Vec::new(),
+    };
+    let profile = if args.full { CI_PROFILE } else { "dev" };
+    let environment: &[_] = if args.full { &FULL_SIZES } else { &[] };
+    let is_selection = !args.names.is_empty() || !args.rest.is_empty();
+
+    let mut command = if succeeds("cargo", &["nextest", "--version"]) {
+        vec!["nextest", "run", "--no-fail-fast", "--locked", "--cargo-profile", profile]
     } else {
-        Ok(())
+        vec!["test", "--tests", "--no-fail-fast", "--locked", "--profile", profile]
+    };
+    command.extend(&scope);
+    command.extend(args.rest.iter().map(String::as_str));
+    if !command.contains(&"--") {
+        command.push("--");
     }
+    command.extend(args.names.iter().map(String::as_str));
+    if let Some(name) = &args.skip {
+        command.extend(["--skip", name]);
+    }
+    if args.full {
+        command.push("--include-ignored");
+    }
+    cargo_with(&command, environment)?;
+
+    // The runners above skip doctests.
+    let has_library = package.is_none_or(|name| root().join(format!("crates/{name}/src/lib.rs")).is_file());
+    if !is_selection && has_library {
+        cargo(&[&["test", "--doc", "--locked", "--profile", profile], &scope[..]].concat())?;
+    }
+    if !is_selection && args.full && package.is_none() {
+        cargo(&["test", "--locked", "--package", "xtask"])?;
+    }
+    Ok(())
 }
 
 #[derive(Debug, clap::Args)]
@@ -55,5 +77,5 @@ pub(crate) struct SweepArgs {
 pub(crate) fn sweep(args: &SweepArgs) -> anyhow::Result<()> {
     let engine = format!("env.GRAMME_FULL_SWEEP='{}'", args.engine);
     let test = ["--locked", "--config", &engine, "--test", "sweep", "--", "--nocapture", "store_survives"];
-    cargo(&[&["test"], &ALL_BUT_XTASK[..], &test].concat())
+    cargo(&[&["test", "--profile", CI_PROFILE][..], &ALL_BUT_XTASK[..], &test].concat())
 }

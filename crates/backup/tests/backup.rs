@@ -183,7 +183,7 @@ fn increment_stores_only_changed_rows() {
 fn long_history_stays_readable_and_bounded() {
     let (mut fixture, mut history) = (Fixture::new(2_000), BTreeMap::new());
     let full = fixture.back_up();
-    for day in 0..100 {
+    for day in 0..gramme_base::test_size!(quick: 6, full: 100) {
         let changed: Vec<usize> = (0..20).map(|_| fixture.random.random_range(0..2_100)).collect();
         fixture.write(changed);
         fixture.data.remove(&format!("secret-key-{}", day * 7));
@@ -205,6 +205,7 @@ fn long_history_stays_readable_and_bounded() {
 
 /// A backup holds one index of each generation in memory.
 #[test]
+#[ignore = "slow; run by `cargo xtask test --full`"]
 fn growing_data_has_bounded_generations() {
     let mut fixture = Fixture::new(0);
     let manifests = (0..60).map(|day| {

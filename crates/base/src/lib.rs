@@ -35,6 +35,15 @@ macro_rules! debug_panic {
     };
 }
 
+/// Evaluates to `full` under `cargo xtask test --full`, and otherwise to `quick`, which must suit an unoptimized build.
+#[doc(hidden)]
+#[macro_export]
+macro_rules! test_size {
+    (quick: $quick:expr, full: $full:expr) => {
+        if ::std::env::var_os("FULL_TESTS").is_some() { $full } else { $quick }
+    };
+}
+
 /// Error returned if bytes are not a valid encoding of a value. Nothing was changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {

@@ -462,6 +462,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "slow; run by `cargo xtask test --full`"]
     fn small_writes_are_not_merged_into_large_level() {
         let directory = tempfile::tempdir().expect("a directory");
         let rewrites = load(directory.path(), WRITE_BYTES, 0..200) / (200 * WRITE_BYTES);

@@ -1,6 +1,6 @@
 //! Tests with faulty, slow or malicious members, and edge cases of adding and removing members.
 
-#[allow(dead_code, reason = "shared with the `measure` example")]
+#[allow(dead_code, reason = "each test program uses a part")]
 mod cluster;
 
 use bytes::Bytes;

@@ -1,6 +1,6 @@
 //! Tests of propagation and failure detection in simulated clusters.
 
-#[allow(dead_code, reason = "shared with the `measure` example")]
+#[allow(dead_code, reason = "each test program uses a part")]
 mod cluster;
 
 use bytes::Bytes;

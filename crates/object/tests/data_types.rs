@@ -761,7 +761,11 @@ fn assert_pairs_merge_to_one_order<const N: usize>(commands: [&str; N]) {
             versions.map(|sibling| (sibling.content.as_ref().map(Content::body), sibling.expires_at_ms));
         states.insert(stored.collect::<Vec<_>>())
     });
-    for (history, has_ties) in histories.iter().zip([false, true].into_iter().cycle()) {
+    for (history, has_ties) in histories
+        .iter()
+        .step_by(gramme_base::test_size!(quick: 61, full: 1))
+        .zip([false, true].into_iter().cycle())
+    {
         let mut start = play(history);
         (start.objects, start.now, start.has_ties) = ([(); 3].map(|()| start.merged()), 101, has_ties);
         let result = |steps: String| {

@@ -10,6 +10,7 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 const OPERATIONS: u64 = 2_000;
 
 #[test]
+#[ignore = "slow; run by `cargo xtask test --full`"]
 fn fixed_seeds_violate_no_invariant_and_fire_every_fault() {
     let seeds: Vec<_> = (1..=120).map(|seed| Settings::from_seed(seed, OPERATIONS)).collect();
     let (mut fired, mut succeeded, mut stats) = (FaultCounts::default(), 0, RecoveryStats::default());
@@ -37,6 +38,19 @@ fn fixed_seeds_violate_no_invariant_and_fire_every_fault() {
     assert_upgrades_checked(&stats.upgrades);
 }
 
+#[test]
+fn short_runs_violate_no_invariant() {
+    for seed in 1..=2 {
+        let result = run_and_check(Settings::from_seed(seed, 300));
+        assert!(
+            result.violations.is_empty(),
+            "{:?}\nreplay: {}",
+            result.violations,
+            result.settings.command()
+        );
+    }
+}
+
 fn assert_upgrades_checked(stats: &UpgradeStats) {
     assert!(stats.raised_under_load > stats.runs / 4, "too few upgrades finished under load: {stats}");
     let counts = [
@@ -51,6 +65,7 @@ fn assert_upgrades_checked(stats: &UpgradeStats) {
 }
 
 #[test]
+#[ignore = "slow; run by `cargo xtask test --full`"]
 fn mostly_strict_seeds_violate_no_invariant() {
     let settings = |seed| Settings { is_mostly_strict: true, ..Settings::from_seed(seed, OPERATIONS) };
     // In this run, a node that was alone in a split brain once retired actors whose versions it had lost.
@@ -86,6 +101,7 @@ fn assert_strict_keys_checked(stats: &RecoveryStats) {
 /// turns the earlier seeds into ordinary runs, which can then be deleted. A bug therefore also needs a planted
 /// bug (`--planted`) or a test in `gramme-replica`.
 #[test]
+#[ignore = "slow; run by `cargo xtask test --full`"]
 fn regression_seeds_violate_no_invariant() {
     let found = [
         // An index query exceeded its timeout while the shard of a candidate was stalled.
@@ -101,6 +117,7 @@ fn regression_seeds_violate_no_invariant() {
 }
 
 #[test]
+#[ignore = "slow; run by `cargo xtask test --full`"]
 fn same_seed_gives_same_trace() {
     let trace = |seed| run_and_check(Settings::from_seed(seed, OPERATIONS)).trace;
     assert_eq!(trace(7), trace(7));
@@ -109,6 +126,7 @@ fn same_seed_gives_same_trace() {
 
 /// A seed gives the same trace in a separate process, where hash map seeds and memory addresses differ.
 #[test]
+#[ignore = "slow; run by `cargo xtask test --full`"]
 fn same_seed_gives_same_trace_across_processes() {
     let run = || {
         let program = env!("CARGO_BIN_EXE_gramme-sim");
@@ -125,7 +143,9 @@ fn same_seed_gives_same_trace_across_processes() {
 
 #[test]
 fn history_round_trips_through_json() {
-    let history = gramme_sim::run(Settings::from_seed(3, OPERATIONS)).history;
+    let history =
+        gramme_sim::run(Settings::from_seed(3, gramme_base::test_size!(quick: 200, full: OPERATIONS)))
+            .history;
     let mut written = Vec::new();
     history.write_to(&mut written).expect("writing to memory cannot fail");
     let read = gramme_sim::History::read_from(written.as_slice()).expect("a saved history should parse");

@@ -196,11 +196,13 @@ fn check_corruption_detection(engine: EngineKind) {
 }
 
 #[test]
+#[ignore = "slow; run by `cargo xtask test --full`"]
 fn corruption_of_any_sled_file_is_detected() {
     check_corruption_detection(EngineKind::Sled);
 }
 
 #[test]
+#[ignore = "slow; run by `cargo xtask test --full`"]
 fn corruption_of_any_memory_engine_file_is_detected() {
     check_corruption_detection(EngineKind::Memory);
 }
@@ -300,6 +302,7 @@ fn copied_directory_opens_alongside_original() {
 }
 
 #[test]
+#[ignore = "slow; run by `cargo xtask test --full`"]
 fn corruption_of_any_fjall_file_is_detected() {
     check_corruption_detection(EngineKind::Fjall);
 }

@@ -276,7 +276,11 @@ fn store_survives_the_failure_of_any_file_operation() {
         println!("{operations} operations can fail with: {errno}");
         faults.extend((1..=operations).flat_map(|at| [false, true].map(|lasts| Fault { errno, at, lasts })));
     }
-    let faults = faults.into_iter().step_by(if full.is_some() { 1 } else { SAMPLE_STRIDE });
+    let faults = faults.into_iter().step_by(if full.is_some() {
+        1
+    } else {
+        gramme_base::test_size!(quick: 31 * SAMPLE_STRIDE, full: SAMPLE_STRIDE)
+    });
     let (count, faults) = (faults.len(), Mutex::new(faults));
     let run = || {
         let results =

@@ -75,7 +75,8 @@ impl Writer {
 #[test]
 fn collection_keeps_up_despite_throttle_and_stalled_anti_entropy() {
     const KEYS_PER_SECOND: u64 = 10;
-    for bucket_type in ["default", LWW_TYPE, REDIS_TYPE, GROUPED_TYPE] {
+    let bucket_types = ["default", LWW_TYPE, REDIS_TYPE, GROUPED_TYPE];
+    for bucket_type in &bucket_types[..gramme_base::test_size!(quick: 1, full: bucket_types.len())] {
         for expires in [false, true] {
             let mut harness =
                 harness_with_throttle(3, ThrottleConfig { min_rate: 1, max_rate: 1, target_p99: 20_000 });

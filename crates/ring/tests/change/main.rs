@@ -63,6 +63,7 @@ fn reads_never_miss_acknowledged_writes() {
 }
 
 #[test]
+#[ignore = "slow; run by `cargo xtask test --full`"]
 fn violating_any_rule_loses_writes() {
     let all = [
         Violation::CountNewOwnersImmediately,

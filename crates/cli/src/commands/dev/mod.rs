@@ -510,6 +510,11 @@ fn print_cluster(path: &Path, running: &[NodeProcess], layout: &Layout) -> anyho
         }
         _ => String::new(),
     };
+    if cfg!(debug_assertions) {
+        eprintln!(
+            "note: this build is not optimized; for a fast one, run `cargo install --locked --path crates/node`"
+        );
+    }
     let try_next = format!("{binary} put fruit/apple red{endpoint} && {binary} get fruit/apple{endpoint}");
     write_stdout(format!("{}\n\ntry: {try_next}\nready\n", table.trim_fmt()).as_bytes())
 }
