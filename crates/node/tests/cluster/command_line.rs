@@ -387,3 +387,12 @@ fn unknown_ca_error_says_how_to_trust_it() -> anyhow::Result<()> {
     ensure!(status(&["--cacert", &text(&file)])?.status.success());
     Ok(())
 }
+
+#[test]
+fn node_warns_about_sled() -> anyhow::Result<()> {
+    supervise!();
+    let cluster = TestCluster::builder(1).engine("sled").start()?;
+    wait_for("the log has the warning", || {
+        std::fs::read_to_string(cluster.log(0)).is_ok_and(|log| log.contains("WARN the engine sled can lose"))
+    })
+}

@@ -486,5 +486,11 @@ fn open(options: Options, shared: &Arc<Shared>) -> anyhow::Result<gramme_storage
     let keys: u64 = opened.partitions.values().map(|row| row.total.count).sum();
     let (elapsed_ms, corrupt) = (started_at.elapsed().as_millis() as u64, opened.corrupt_partitions.len());
     tracing::info!(keys, elapsed_ms, corrupt, "opened the store");
+    if opened.store.engine() == gramme_storage::EngineKind::Sled.name() {
+        tracing::warn!(
+            "the engine sled can lose this node's data after a read error at startup, and can hang after a failed write; use \
+             fjall in production"
+        );
+    }
     Ok(opened)
 }
