@@ -34,8 +34,6 @@ enum Command {
     Lint,
     /// Format the code, and apply clippy's suggestions
     Fix,
-    /// Check the layers and stability markers of the crates
-    Layers,
     /// Run end-to-end tests against real node processes, with fault injection
     Cluster(cluster::Args),
     Sim(sim::Args),
@@ -51,20 +49,28 @@ enum Command {
     Fuzz(fuzz::Args),
     /// Test the web console in Chromium and take screenshots (needs Node.js 20 or micromamba)
     Browser,
-    /// Regenerate the figures and the Dynamo paper results in docs/
-    Figures,
     /// Build the documentation of all crates, and a book of docs/ (needs mdbook)
     Doc,
-    /// Regenerate the CLI reference and the metrics reference in docs/, and the interface snapshots
-    Reference,
-    /// Regenerate the fixtures of the current release, which later releases must be able to read
-    Fixtures,
+    /// Regenerate files that are derived from the code
+    Generate {
+        files: GeneratedFiles,
+    },
     /// Pack the crates, and compile the first example of each from its archive
     Archives,
     /// Build or test the archives, Debian packages, wheels, container image and Helm chart of a release
     Release(release::Args),
     /// Check the chart, systemd unit, metrics, workflows and other files with third-party validators (needs micromamba)
     Validate(validate::Args),
+}
+
+#[derive(Clone, Debug, clap::ValueEnum)]
+enum GeneratedFiles {
+    /// The CLI reference and the metrics reference in docs/, and the interface snapshots
+    Reference,
+    /// The fixtures of the current release, which later releases must be able to read
+    Fixtures,
+    /// The figures and the Dynamo paper results in docs/
+    Figures,
 }
 
 #[derive(Debug, clap::Args)]
@@ -80,7 +86,6 @@ fn main() -> anyhow::Result<()> {
         Command::Test(args) => test::run(&args),
         Command::Lint => lint::run(),
         Command::Fix => lint::fix(),
-        Command::Layers => layers::run(),
         Command::Cluster(args) => cluster::run(&args),
         Command::Sim(args) => sim::run(&args),
         Command::Sweep(args) => test::sweep(&args),
@@ -89,10 +94,10 @@ fn main() -> anyhow::Result<()> {
         Command::Bench(args) => measure("bench", &args.args),
         Command::Fuzz(args) => fuzz::run(&args),
         Command::Browser => cluster::run_on_demand("browser", &[]),
-        Command::Figures => measure("figures", &[]),
+        Command::Generate { files: GeneratedFiles::Figures } => measure("figures", &[]),
         Command::Doc => doc(),
-        Command::Reference => reference(),
-        Command::Fixtures => cluster::run_on_demand(
+        Command::Generate { files: GeneratedFiles::Reference } => reference(),
+        Command::Generate { files: GeneratedFiles::Fixtures } => cluster::run_on_demand(
             "fixtures::generate",
             &[cluster::path_parameter("OUTPUT", &run::root().join(frozen::FIXTURES))?],
         ),

@@ -578,7 +578,7 @@ mod tests {
             let saved = fs::read_to_string(format!("{SNAPSHOTS}/settings.txt")).unwrap_or_default();
             assert!(
                 saved == expected,
-                "the snapshot settings.txt is out of date; run `cargo xtask reference`"
+                "the snapshot settings.txt is out of date; run `cargo xtask generate reference`"
             );
         }
     }

@@ -1,4 +1,4 @@
-//! Tests that figure 8 of the Dynamo paper is reproduced to within 0.02. `cargo xtask figures` plots it.
+//! Tests that figure 8 of the Dynamo paper is reproduced to within 0.02. `cargo xtask generate figures` plots it.
 
 mod paper;
 

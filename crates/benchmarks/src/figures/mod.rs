@@ -1,4 +1,4 @@
-//! `cargo xtask figures`: regenerates the documentation's figures and the Dynamo paper results from real
+//! `cargo xtask generate figures`: regenerates the documentation's figures and the Dynamo paper results from real
 //! measurements.
 
 mod efficiency;
