@@ -92,7 +92,8 @@ fn shards_moves_only_partitions_of_removed_machine() {
 
 #[test]
 fn jobs_fails_over_when_worker_is_killed() {
-    let (home, jobs) = (directory(), env!("CARGO_BIN_EXE_jobs"));
+    let home = directory();
+    let jobs = env!("CARGO_BIN_EXE_jobs");
     fs::write(home.path().join("secret"), [7; 32]).expect("writable");
     let mut one = ChildProcess::start(jobs, &home, &["one", "127.0.0.1:0"]);
     let address = one.line().replace("one is at 127.0.0.1", "localhost");

@@ -15,8 +15,10 @@ pub(crate) fn run() -> anyhow::Result<()> {
     all.extend(UNPUBLISHED.into_iter().flat_map(|name| ["--exclude", name]));
     cargo(&[&all[..], &["--locked", "--quiet", "--no-verify", "--allow-dirty"]].concat())?;
     let outside = tempfile::tempdir()?;
-    let (outside, version) = (outside.path(), env!("CARGO_PKG_VERSION"));
-    let (mut used, mut patches) = (String::new(), String::new());
+    let outside = outside.path();
+    let version = env!("CARGO_PKG_VERSION");
+    let mut used = String::new();
+    let mut patches = String::new();
     fs::create_dir_all(outside.join("src/bin"))?;
     for entry in fs::read_dir(root().join("crates"))? {
         let name = format!("gramme-{}", entry?.file_name().display());

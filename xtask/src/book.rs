@@ -16,7 +16,8 @@ pub(crate) fn make() -> anyhow::Result<()> {
         println!("skipping the book of docs/ because mdbook is not installed; run `cargo install mdbook`");
         return Ok(());
     }
-    let (source, book) = (write_source()?, root().join("target/book"));
+    let source = write_source()?;
+    let book = root().join("target/book");
     output("mdbook", &["build", text(&source)?, "--dest-dir", text(&book)?])?;
     println!("{}", book.join("index.html").display());
     Ok(())

@@ -266,8 +266,9 @@ fn previous_binary(revision: &str) -> anyhow::Result<PathBuf> {
         return Ok(std::path::absolute(revision)?);
     }
     let directory = root().join("target/upgrade");
-    let (source, target, known) =
-        (directory.join("source"), directory.join("target"), directory.join("revision"));
+    let source = directory.join("source");
+    let target = directory.join("target");
+    let known = directory.join("revision");
     let commit = output("git", &["rev-parse", "--verify", &format!("{revision}^{{commit}}")])?;
     if std::fs::read_to_string(&known).ok().as_ref() != Some(&commit) {
         extract(&commit, &directory, &source)?;

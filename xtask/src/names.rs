@@ -21,13 +21,15 @@ pub(crate) fn run() -> anyhow::Result<()> {
         }
         let lib = format!("crates/{name}/src/lib.rs");
         let Ok(text) = fs::read_to_string(root().join(path)) else { continue };
-        let (exports, public) = (fs::read_to_string(root().join(&lib))?, public_text(&text));
+        let exports = fs::read_to_string(root().join(&lib))?;
+        let public = public_text(&text);
         let module = path.rsplit('/').next().unwrap_or_default().trim_end_matches(".rs");
         if exports.contains(&format!("#[doc(hidden)]\npub mod {module};")) {
             continue;
         }
         for dependency in dependencies(name)?.iter().map(|name| name.replace('-', "_")) {
-            let (import, export) = (format!("\nuse {dependency}::"), format!("pub use {dependency};"));
+            let import = format!("\nuse {dependency}::");
+            let export = format!("pub use {dependency};");
             let imported = text.split(&import).skip(1).filter_map(|rest| rest.split(';').next());
             let mut names = imported.flat_map(|list| list.split(',')).filter_map(|path| words(path).last());
             let is_named = |name: &str| match name.starts_with(char::is_uppercase) {

@@ -92,7 +92,8 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
 fn capture(command: &mut Command) -> anyhow::Result<(String, String)> {
     let program = command.get_program().display().to_string();
     let done = command.output().with_context(|| format!("cannot start {program}"))?;
-    let (out, err) = (String::from_utf8_lossy(&done.stdout), String::from_utf8_lossy(&done.stderr));
+    let out = String::from_utf8_lossy(&done.stdout);
+    let err = String::from_utf8_lossy(&done.stderr);
     ensure!(done.status.success(), "{program} failed ({}):\n{out}{err}", done.status);
     Ok((out.into_owned(), err.into_owned()))
 }
@@ -110,7 +111,8 @@ fn lint_chart(work: &Path) -> anyhow::Result<()> {
 }
 
 fn check_manifests(work: &Path) -> anyhow::Result<()> {
-    let (chart, manifests) = (release::assemble_chart(work)?, work.join("manifests.yaml"));
+    let chart = release::assemble_chart(work)?;
+    let manifests = work.join("manifests.yaml");
     for values in CHART_VALUES {
         let (rendered, _) =
             capture(HELM.command()?.args(["template", "store", text(&chart)?, "--set", values]))?;
@@ -144,9 +146,11 @@ fn verify_units(work: &Path) -> anyhow::Result<()> {
 }
 
 fn check_alerts(_: &Path) -> anyhow::Result<()> {
-    let (rules, tests) = ("xtask/package/alerts.yaml", "xtask/package/alerts-test.yaml");
+    let rules = "xtask/package/alerts.yaml";
+    let tests = "xtask/package/alerts-test.yaml";
     check(&PROMTOOL, &["check", "rules", rules])?;
-    let (source, tested) = (fs::read_to_string(root().join(rules))?, fs::read_to_string(root().join(tests))?);
+    let source = fs::read_to_string(root().join(rules))?;
+    let tested = fs::read_to_string(root().join(tests))?;
     for alert in source.lines().filter_map(|line| line.trim_start().strip_prefix("- alert: ")) {
         ensure!(tested.contains(alert), "{tests} has no test for {alert}");
     }

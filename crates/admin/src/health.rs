@@ -642,7 +642,8 @@ fn mixed_versions(status: &StatusResponse) -> Option<HealthCheck> {
 
 /// Reports that every member supports a higher version than the cluster version.
 fn pending_upgrade(status: &StatusResponse) -> Option<HealthCheck> {
-    let (current, target) = (status.cluster_version, status.pending_upgrade()?);
+    let current = status.cluster_version;
+    let target = status.pending_upgrade()?;
     Some(HealthCheck::new(
         CheckCode::UpgradePending,
         format!(
@@ -772,7 +773,8 @@ fn blocked_gc(status: &StatusResponse) -> Option<HealthCheck> {
 
 /// Reports background work that is throttled to less than half of its configured rate.
 fn throttled_background_work(status: &StatusResponse) -> Option<HealthCheck> {
-    let (now, max) = (status.background.bytes_per_second >> 20, status.background.max_bytes_per_second >> 20);
+    let now = status.background.bytes_per_second >> 20;
+    let max = status.background.max_bytes_per_second >> 20;
     let text = || {
         format!(
             "background work is throttled to {now} of {max} MiB/s because disk reads and writes on \
@@ -788,7 +790,9 @@ fn format_millis(millis: u64) -> String {
 
 fn scrub(status: &StatusResponse) -> Option<HealthCheck> {
     let scrub = status.scrub.as_ref()?;
-    let (done, total, millis) = (scrub.done, scrub.total, scrub.elapsed_ms);
+    let done = scrub.done;
+    let total = scrub.total;
+    let millis = scrub.elapsed_ms;
     let remaining =
         (total.saturating_sub(done) * millis).checked_div(done).map_or_else(|| "?".to_owned(), format_millis);
     Some(HealthCheck::new(
@@ -801,7 +805,9 @@ fn scrub(status: &StatusResponse) -> Option<HealthCheck> {
 fn peer_activity(node: &MemberStatus) -> Vec<HealthCheck> {
     let name = &node.id;
     let comparing = node.exchange.as_ref().filter(|exchange| exchange.leaves > 0).map(|exchange| {
-        let (partitions, leaves, keys) = (exchange.partitions, exchange.leaves, exchange.keys);
+        let partitions = exchange.partitions;
+        let leaves = exchange.leaves;
+        let keys = exchange.keys;
         HealthCheck::new(
             CheckCode::AntiEntropyInProgress,
             format!(
@@ -816,7 +822,8 @@ fn peer_activity(node: &MemberStatus) -> Vec<HealthCheck> {
 /// Reports the hints that the responding node stores for the member `name`, and the progress of their
 /// delivery.
 fn hints(hints: &HintStatus, name: &str) -> Option<HealthCheck> {
-    let (hint_count, bytes) = (Some(hints.count).filter(|hint_count| *hint_count > 0)?, hints.bytes);
+    let hint_count = Some(hints.count).filter(|hint_count| *hint_count > 0)?;
+    let bytes = hints.bytes;
     let summary = format!("this node stores {hint_count} hints ({bytes} bytes) for {name}");
     Some(HealthCheck::new(
         CheckCode::HintsPending,

@@ -63,8 +63,8 @@ impl LocalAdminKey {
         body: &[u8],
     ) -> Option<String> {
         let ChallengeResponse { nonce, mac } = proof;
-        let (is_authentic, body) =
-            (constant_time_eq(mac, &self.mac(&["node", nonce, client_nonce])), blake3::hash(body).to_hex());
+        let is_authentic = constant_time_eq(mac, &self.mac(&["node", nonce, client_nonce]));
+        let body = blake3::hash(body).to_hex();
         is_authentic.then(|| {
             format!("{SCHEME} {nonce} {body} {}", self.mac(&["operator", nonce, method, target, &body]))
         })
@@ -137,7 +137,8 @@ mod tests {
 
     #[test]
     fn signed_request_cannot_be_altered_or_replayed() {
-        let (key, client_nonce) = (LocalAdminKey::from_node_key("key"), "1");
+        let key = LocalAdminKey::from_node_key("key");
+        let client_nonce = "1";
         let node_id = LocalAdminAuth::new(key);
         let sign =
             |proof: &ChallengeResponse| key.sign((client_nonce, proof), "PUT", "/admin/users/ada?x", b"ada");

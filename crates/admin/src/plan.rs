@@ -146,7 +146,8 @@ pub fn render(view: &PlanResponse, names: &NodeNames) -> String {
         view.partitions_moved,
         format_size(view.estimated_bytes)
     );
-    let (lost_partitions, quorum_lost) = (view.partitions_lost, view.partitions_quorum_lost);
+    let lost_partitions = view.partitions_lost;
+    let quorum_lost = view.partitions_quorum_lost;
     if lost_partitions + quorum_lost > 0 {
         output += &render_data_loss(total as usize, lost_partitions, quorum_lost);
     }

@@ -69,7 +69,8 @@ impl<H: Ord + Clone> Usage<H> {
                 self.by_client.remove(client);
             }
         }
-        let (mut waiting, mut granted) = (std::mem::take(&mut self.waiting), Vec::new());
+        let mut waiting = std::mem::take(&mut self.waiting);
+        let mut granted = Vec::new();
         // Take turns, so that one client's queue does not receive everything.
         loop {
             let before = granted.len();
@@ -308,7 +309,8 @@ mod tests {
     fn smaller_waiting_reservation_is_granted_first() {
         let pool = FairPool::new(100);
         let mut held = pool.try_acquire(1, 75).expect("the pool is unused");
-        let (mut large, mut small) = (pin!(pool.acquire(1, 50)), pin!(pool.acquire(1, 10)));
+        let mut large = pin!(pool.acquire(1, 50));
+        let mut small = pin!(pool.acquire(1, 10));
         assert!(poll(large.as_mut()).is_pending() && poll(small.as_mut()).is_pending());
         assert!(held.resize(60));
         assert!(poll(large.as_mut()).is_pending() && poll(small.as_mut()).is_ready());

@@ -72,7 +72,8 @@ impl<T> FairQueue<T> {
         let Some(next) = waiting.min_by_key(|client| (client.served_until, client.len)) else {
             return self.items.pop_front();
         };
-        let (item, now) = (next.pop(), next.served_until);
+        let item = next.pop();
+        let now = next.served_until;
         self.advance_to(now);
         item
     }
@@ -147,7 +148,8 @@ mod tests {
 
     #[test]
     fn new_clients_neither_starve_old_client_nor_accumulate() {
-        let (mut queue, mut turns) = (FairQueue::default(), 0);
+        let mut queue = FairQueue::default();
+        let mut turns = 0;
         (0..1_000).for_each(|_| queue.push(&[0, 0], ([0, 0], 5)));
         for user in 1..1_000 {
             // One new client is always waiting.

@@ -58,7 +58,8 @@ impl Baseline {
         if self.samples.len() == BASELINE_SAMPLES {
             self.samples.sort_unstable();
             // Earlier background work may still affect most of the periods, and one may have been idle.
-            (self.micros, self.periods_left) = (self.samples[1], BASELINE_PERIODS);
+            self.micros = self.samples[1];
+            self.periods_left = BASELINE_PERIODS;
             self.samples.clear();
         }
     }
@@ -152,7 +153,8 @@ impl AdaptiveThrottle {
         let p99 = if self.latencies.is_empty() { 0 } else { self.latencies.value_at_quantile(0.99) };
         self.p99 = p99.max(oldest_pending_us);
         self.latencies.reset();
-        let (min_rate, max_rate) = (self.config.min_rate.min(self.max_rate), self.max_rate);
+        let min_rate = self.config.min_rate.min(self.max_rate);
+        let max_rate = self.max_rate;
         let target = self.update_target();
         // A disk that sustains only a small part of the maximum needs small steps.
         let step = (self.rate / 4).max(min_rate).min(max_rate.div_ceil(INCREASE_STEPS));
@@ -286,7 +288,8 @@ mod tests {
 
     /// Runs background work at the rate limit for five minutes. The latency varies by up to a fifth.
     fn run_on(throttle: &mut AdaptiveThrottle, disk: Disk) -> Outcome {
-        let (mut bytes, mut latencies) = (0, Vec::new());
+        let mut bytes = 0;
+        let mut latencies = Vec::new();
         for noise in [100, 120, 85, 110, 80, 95, 115].into_iter().cycle().take(300) {
             let busy_percent = (throttle.rate() * 100 / (disk.mib_per_sec << 20)).min(98);
             let micros = disk.unloaded_us * noise / (100 - busy_percent);

@@ -128,7 +128,8 @@ mod tests {
     #[test]
     fn mac_detects_two_equal_changes() {
         let mut token = signing_keys(1, None).sign(&key("a"), &Context::new()).to_vec();
-        (token[2], token[3]) = (token[2] ^ 1, token[3] ^ 1);
+        token[2] ^= 1;
+        token[3] ^= 1;
         assert_eq!(signing_keys(1, None).verify(&key("a"), &token), Err(ContextError::InvalidSignature));
     }
 

@@ -259,8 +259,11 @@ mod tests {
     fn invalid_attribute_grants_no_access() {
         let valid = writer(&["carts*"]).to_attribute();
         assert!((0..valid.len()).all(|end| Access::from_attribute(&valid[..end]).is_none()));
-        let (mut newer, mut unknown_role, mut extended) = (valid.clone(), valid.clone(), valid);
-        (newer[0], unknown_role[1]) = (2, 200);
+        let mut newer = valid.clone();
+        let mut unknown_role = valid.clone();
+        let mut extended = valid;
+        newer[0] = 2;
+        unknown_role[1] = 200;
         extended.push(0);
         let restricted_admin = Access { role: Role::Admin, ..writer(&["carts*"]) }.to_attribute();
         for invalid in [newer, unknown_role, extended, restricted_admin] {

@@ -194,7 +194,8 @@ impl Location {
 
     /// Writes a data file, and returns the reference with which to read it.
     pub(crate) fn write_data(&self, name: String, contents: Vec<u8>) -> anyhow::Result<DataFile> {
-        let (bytes, blake3) = (contents.len() as u64, blake3::hash(&contents).to_string());
+        let bytes = contents.len() as u64;
+        let blake3 = blake3::hash(&contents).to_string();
         self.write(Directory::Data, &name, contents)?;
         Ok(DataFile { name, bytes, blake3 })
     }

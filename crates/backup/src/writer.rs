@@ -82,7 +82,9 @@ impl<'a> Writer<'a> {
             );
         }
         let newest = newest.filter(|newest| base == Base::Newest && newest.recipients == recipients);
-        let (name, next_pack, reusable) = (Name::generate(started_at_ms), AtomicU32::new(0), Vec::new());
+        let name = Name::generate(started_at_ms);
+        let next_pack = AtomicU32::new(0);
+        let reusable = Vec::new();
         let mut writer =
             Self { location, name, cluster, started_at_ms, recipients, index_key, reusable, next_pack };
         let claimed = newest.as_ref().map_or(&[][..], |newest| &newest.packs);
@@ -106,7 +108,9 @@ impl<'a> Writer<'a> {
             let mut upcoming: Vec<_> =
                 self.reusable.iter().filter(|pack| positions.contains(&pack.first)).collect();
             upcoming.sort_by_key(|pack| std::cmp::Reverse(pack.first));
-            let (open, stored, finished) = (Vec::new(), BTreeMap::new(), Vec::new());
+            let open = Vec::new();
+            let stored = BTreeMap::new();
+            let finished = Vec::new();
             Lane {
                 writer: self,
                 hashes,
@@ -282,7 +286,8 @@ impl Lane<'_> {
 
     /// Makes `hashes` the current range. It must follow all earlier ranges, and consist of whole Merkle leaves.
     pub fn advance(&mut self, hashes: RangeInclusive<u64>) {
-        let (first, last) = (position(*hashes.start()), position(*hashes.end()));
+        let first = position(*hashes.start());
+        let last = position(*hashes.end());
         self.close_packs(|pack| pack.last < first);
         while let Some(pack) = self.upcoming.pop_if(|pack| pack.first <= last) {
             let Writer { location, index_key, .. } = self.writer;

@@ -44,7 +44,8 @@ impl Fixture {
     fn new(keys: usize) -> Self {
         let directory = tempfile::tempdir().expect("a directory");
         let location = Location::create(directory.path().to_str().expect("UTF-8")).expect("a location");
-        let (random, data) = (ChaCha8Rng::seed_from_u64(1), Data::new());
+        let random = ChaCha8Rng::seed_from_u64(1);
+        let data = Data::new();
         let mut fixture = Self { directory, location, recipients: Vec::new(), age: 400 * DAY, random, data };
         fixture.write(0..keys);
         fixture
@@ -60,8 +61,8 @@ impl Fixture {
     /// Generates a key pair, and encrypts later backups to it.
     #[expect(deprecated, reason = "most versions of `age-keygen` generate only X25519 keys")]
     fn encrypt(&mut self) -> Identities {
-        let (identity, file) =
-            (age::x25519::Identity::generate(), tempfile::NamedTempFile::new().expect("a file"));
+        let identity = age::x25519::Identity::generate();
+        let file = tempfile::NamedTempFile::new().expect("a file");
         fs::write(file.path(), identity.to_string().expose_secret()).expect("written");
         self.recipients = vec![identity.to_public().to_string().parse().expect("a recipient")];
         Identities::read(file.path()).expect("an identity")
@@ -87,15 +88,16 @@ impl Fixture {
     fn copy(&self, writer: &Writer<'_>) -> (Vec<LaneOutput>, usize) {
         let mut leaves: BTreeMap<u64, Vec<(Row, u128)>> = BTreeMap::new();
         for (name, value) in &self.data {
-            let (hash, key) =
-                (digest(name.as_bytes()) as u64, Key::new("default", "b", name).expect("a key"));
+            let hash = digest(name.as_bytes()) as u64;
+            let key = Key::new("default", "b", name).expect("a key");
             let digest = digest(&[name.as_bytes(), value].concat());
             leaves
                 .entry(hash >> LEAF_SHIFT)
                 .or_default()
                 .push((Row { hash, key, object: value.clone() }, digest));
         }
-        let (mut outputs, mut read) = (Vec::new(), 0);
+        let mut outputs = Vec::new();
+        let mut read = 0;
         for mut lane in writer.lanes() {
             for (leaf, rows) in
                 leaves.range_mut(lane.hashes().start() >> LEAF_SHIFT..=lane.hashes().end() >> LEAF_SHIFT)
@@ -141,8 +143,8 @@ impl Fixture {
 }
 
 fn read(location: &Location, manifest: &Manifest, identities: &Identities) -> anyhow::Result<Data> {
-    let (reader, mut data) =
-        (Reader::open(location, location.manifest(&manifest.name)?, identities)?, Data::new());
+    let reader = Reader::open(location, location.manifest(&manifest.name)?, identities)?;
+    let mut data = Data::new();
     reader.settings()?;
     for pack in reader.packs() {
         reader.verify(pack)?;
@@ -181,7 +183,8 @@ fn increment_stores_only_changed_rows() {
 /// Every retained backup keeps its contents, and the number and size of the files level off.
 #[test]
 fn long_history_stays_readable_and_bounded() {
-    let (mut fixture, mut history) = (Fixture::new(2_000), BTreeMap::new());
+    let mut fixture = Fixture::new(2_000);
+    let mut history = BTreeMap::new();
     let full = fixture.back_up();
     for day in 0..gramme_base::test_size!(quick: 6, full: 100) {
         let changed: Vec<usize> = (0..20).map(|_| fixture.random.random_range(0..2_100)).collect();
@@ -212,7 +215,8 @@ fn growing_data_has_bounded_generations() {
         fixture.write(day * 40..(day + 1) * 40);
         fixture.back_up()
     });
-    let (newest, none) = (manifests.last().expect("a backup"), Identities::default());
+    let newest = manifests.last().expect("a backup");
+    let none = Identities::default();
     assert_eq!(fixture.read(&newest), fixture.data);
     let reader = Reader::open(&fixture.location, newest, &none).expect("opened");
     let generations = reader.packs().iter().filter_map(|pack| Some(pack.name().rsplit_once('-')?.0));
@@ -245,7 +249,8 @@ fn large_rows_span_several_packs() {
 #[test]
 fn incomplete_backup_neither_removes_nor_replaces_complete_one() {
     let mut fixture = Fixture::new(50);
-    let (complete, data) = (fixture.back_up(), fixture.data.clone());
+    let complete = fixture.back_up();
+    let data = fixture.data.clone();
     fixture.data.clear();
     let gaps = Gaps { missing_partitions: [3].into(), ..Gaps::default() };
     let incomplete = fixture.back_up_with(gaps.clone());
@@ -279,7 +284,8 @@ fn retention_spares_files_of_running_backup() {
     let path = slow.directory.path().to_str().expect("UTF-8");
     let mut fast =
         Fixture { location: Location::open(path).expect("opened"), age: 9 * DAY, ..Fixture::new(0) };
-    let (_, newest) = (fast.back_up(), fast.back_up());
+    fast.back_up();
+    let newest = fast.back_up();
     assert_eq!(remove_expired(&fast.location, &newest, DAY / 24).expect("removed").len(), 1);
 
     let manifest = slow.commit(writer, lanes, Gaps::default()).expect("committed");
@@ -337,7 +343,8 @@ fn files_of_killed_backup_are_deleted_after_its_claim_expires() {
 #[test]
 fn encrypted_backup_needs_private_key_only_for_reading() {
     let mut fixture = Fixture::new(100);
-    let (old_key, first) = (fixture.encrypt(), fixture.back_up());
+    let old_key = fixture.encrypt();
+    let first = fixture.back_up();
     for file in fixture.files("data", "") {
         let bytes = fs::read(&file).expect("a file");
         let plain = zstd::decode_all(&bytes[..]).unwrap_or(bytes);
@@ -353,7 +360,8 @@ fn encrypted_backup_needs_private_key_only_for_reading() {
     );
 
     // A new key must be enough for a new backup.
-    let (new_key, second) = (fixture.encrypt(), fixture.back_up());
+    let new_key = fixture.encrypt();
+    let second = fixture.back_up();
     assert_eq!(read(&fixture.location, &second, &new_key).expect("decrypted"), fixture.data);
     assert!(read(&fixture.location, &second, &old_key).is_err());
     fixture.recipients.clear();
@@ -400,10 +408,12 @@ fn next_backup_replaces_missing_pack_and_corrupt_index_or_catalog() {
 #[test]
 fn corrupt_manifest_stops_retention_until_deleted() {
     let mut fixture = Fixture::new(100);
-    let (_, second) = (fixture.back_up(), fixture.back_up());
+    fixture.back_up();
+    let second = fixture.back_up();
     let file = fixture.directory.path().join(format!("manifests/{}.json", second.name));
     flip_bit(&file, 50);
-    let (newest, files) = (fixture.back_up(), fixture.files("data", "").len());
+    let newest = fixture.back_up();
+    let files = fixture.files("data", "").len();
     assert!(
         remove_expired(&fixture.location, &newest, DAY)
             .is_err_and(|error| error.to_string().contains("delete it"))

@@ -111,7 +111,8 @@ fn soak(dev: &TestCluster, args: &Args, workload: Workload) -> anyhow::Result<()
             .map(|client| client.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)));
         (samples, results.sum::<anyhow::Result<u64>>())
     });
-    let (written, requested) = (written?, u64::from(args.rate) * args.seconds);
+    let written = written?;
+    let requested = u64::from(args.rate) * args.seconds;
     println!("wrote {written} of {requested} keys");
     check_growth(&samples?)?;
     ensure!(
@@ -134,7 +135,9 @@ fn write_keys(
     let stagger = Duration::from_secs(BATCH_KEYS.into()) / args.rate;
     let interval = stagger * NODES as u32 * args.connections;
     std::thread::sleep(stagger * client);
-    let (value, mut batch, mut written) = ("v".repeat(100), 0_u32, 0_u64);
+    let value = "v".repeat(100);
+    let mut batch = 0_u32;
+    let mut written = 0_u64;
     while started_at.elapsed().as_secs() < args.seconds {
         let mut pipeline = redis::pipe();
         for number in 0..BATCH_KEYS {
@@ -163,7 +166,8 @@ fn sample(dev: &TestCluster, seconds: u64) -> anyhow::Result<Usage> {
     let mut usage = Usage::default();
     for at in 0..NODES {
         let http = dev.http(at);
-        let (rows, disk_bytes) = (http.stat("keys")?, disk_usage(&dev.node_dir(at)));
+        let rows = http.stat("keys")?;
+        let disk_bytes = disk_usage(&dev.node_dir(at));
         println!(
             "{seconds:4} s  n{}  rows {rows:7}  pending {:7}  lag {:3} s  scanned {:8}  leaves compared {:6}  \
              repairs {:6}  disk {:4} MB  memory {:4} MB",

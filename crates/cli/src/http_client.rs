@@ -316,7 +316,8 @@ impl HttpClient {
         // Without a leading slash, the path could change the host. Some paths are read from files.
         ensure!(request.path.starts_with('/'), "invalid request path '{}'", request.path);
         let mut failures: Vec<anyhow::Error> = Vec::new();
-        let (first, mut rejection) = (self.first_to_try(), None);
+        let first = self.first_to_try();
+        let mut rejection = None;
         for at in (first..self.addresses.len()).chain(0..first) {
             let address = &self.addresses[at];
             if request.is_write()
@@ -527,7 +528,8 @@ fn local_admin_endpoint(
     if http.ip().is_unspecified() {
         http.set_ip(Ipv4Addr::LOCALHOST.into());
     }
-    let (cacert, key) = (config.http_tls.then(|| config.ca_file.clone()), local_admin_key(&config)?);
+    let cacert = config.http_tls.then(|| config.ca_file.clone());
+    let key = local_admin_key(&config)?;
     Ok((Endpoint { nodes: vec![http.to_string()], cacert, ..Endpoint::default() }, key, http))
 }
 
@@ -648,7 +650,8 @@ mod tests {
 
     /// Returns the address of a server that answers all requests with `status` and `body`.
     fn serve(status: u16, body: &Value) -> String {
-        let (listener, body) = (TcpListener::bind("127.0.0.1:0").expect("a port"), body.to_string());
+        let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
+        let body = body.to_string();
         let address = listener.local_addr().expect("an address").to_string();
         std::thread::spawn(move || {
             for mut stream in listener.incoming().flatten() {

@@ -116,7 +116,8 @@ impl Queue {
 
     fn start(out: File) -> io::Result<Self> {
         let (this, queue) = Self::new();
-        let (pending, dropped) = (Arc::clone(&this.pending), Arc::clone(&this.dropped));
+        let pending = Arc::clone(&this.pending);
+        let dropped = Arc::clone(&this.dropped);
         std::thread::Builder::new()
             .name("log".to_owned())
             .spawn(move || write_all(out, &queue, &pending, &dropped))?;

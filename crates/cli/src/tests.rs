@@ -93,7 +93,8 @@ fn wrap(text: &str) -> String {
 fn cli_reference_page_is_current() {
     let page = std::fs::read_to_string(PAGE).expect("the page exists");
     let (introduction, _) = page.split_once(MARKER).expect("the page contains the marker");
-    let (mut cli, mut expected) = (Cli::command(), format!("{introduction}{MARKER}"));
+    let mut cli = Cli::command();
+    let mut expected = format!("{introduction}{MARKER}");
     cli.build();
     render_subcommands(&mut cli, &mut expected);
     if std::env::var_os("UPDATE_REFERENCE").is_some() {
@@ -151,7 +152,8 @@ fn list_command(name: &str, command: &Command, items: &mut BTreeSet<String>) {
 
 #[test]
 fn commands_snapshot_is_current() {
-    let (mut cli, mut items) = (Cli::command(), BTreeSet::new());
+    let mut cli = Cli::command();
+    let mut items = BTreeSet::new();
     cli.build();
     list_command("gramme", &cli, &mut items);
     assert_snapshot("commands", &items);

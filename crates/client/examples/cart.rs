@@ -54,8 +54,8 @@ async fn main() -> anyhow::Result<()> {
     ensure!(carts.get(&key).await?.siblings()[0].expires_at() > Some(expires_at));
 
     // Store the cart as an order, delete the cart, and count the items sold.
-    let (orders, sales) =
-        (client.typed_bucket(BucketType::Grouped, "orders"), client.typed_bucket(BucketType::Redis, "0"));
+    let orders = client.typed_bucket(BucketType::Grouped, "orders");
+    let sales = client.typed_bucket(BucketType::Redis, "0");
     orders.put_json(format!("{key}/0001"), &merged[0]).await?;
     carts.delete(&key).await?;
     sales.increment(&key, 4).await?;

@@ -622,7 +622,8 @@ impl Put<'_> {
         let (change, context) = match action {
             Action::Put(value) => (put_op(&headers, &value?)?, context),
             Action::Update(mut merge) if key.is_strict() => {
-                let (mut attempts, mut backoff) = (1, MIN_UPDATE_BACKOFF);
+                let mut attempts = 1;
+                let mut backoff = MIN_UPDATE_BACKOFF;
                 loop {
                     let current = read().await?;
                     let tag = current.tag();
@@ -633,7 +634,8 @@ impl Put<'_> {
                         result => return result,
                     }
                     tokio::time::sleep(backoff.mul_f64(rand::random_range(0.5..1.0))).await;
-                    (attempts, backoff) = (attempts + 1, MAX_UPDATE_BACKOFF.min(2 * backoff));
+                    attempts = attempts + 1;
+                    backoff = MAX_UPDATE_BACKOFF.min(2 * backoff);
                 }
             }
             Action::Update(mut merge) => {
@@ -677,9 +679,10 @@ impl Writer<'_> {
         // The node cannot tell an empty context from none.
         let has_read_nothing =
             key.is_strict() && context.as_ref().is_some_and(|context| context.0.is_empty());
-        let ((origin, request), context) = (bucket.client.next_request_id(), context.unwrap_or_default().0);
-        let (if_match, if_absent) =
-            (condition.if_match.map(|tag| tag.0), condition.if_absent || has_read_nothing);
+        let (origin, request) = bucket.client.next_request_id();
+        let context = context.unwrap_or_default().0;
+        let if_match = condition.if_match.map(|tag| tag.0);
+        let if_absent = condition.if_absent || has_read_nothing;
         let put = client::Put {
             origin,
             request,

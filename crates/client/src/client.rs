@@ -309,8 +309,10 @@ impl Client {
         let depends_on_value = matches!(message, ClientMessage::Put(put) if depends_on_value(put));
         let mut call = RequestState::new(operation, self.route_request(key, depends_on_value));
         let mut in_flight: Vec<PendingAttempt<'_>> = Vec::with_capacity(2);
-        let (mut last_error, mut replies) = ("the cluster has no nodes".to_owned(), Vec::new());
-        let (mut was_busy, mut backoff) = (false, MIN_BUSY_BACKOFF);
+        let mut last_error = "the cluster has no nodes".to_owned();
+        let mut replies = Vec::new();
+        let mut was_busy = false;
+        let mut backoff = MIN_BUSY_BACKOFF;
         let result = loop {
             // Release the lock before waiting.
             let action = call.next(&mut self.state().router, self.now());
@@ -347,7 +349,8 @@ impl Client {
                         break result;
                     }
                     tokio::time::sleep(backoff.mul_f64(rand::random_range(0.5..1.0))).await;
-                    (was_busy, backoff) = (false, MAX_BUSY_BACKOFF.min(2 * backoff));
+                    was_busy = false;
+                    backoff = MAX_BUSY_BACKOFF.min(2 * backoff);
                     call = RequestState::new(operation, self.route_request(key, depends_on_value));
                     replies.clear();
                 }
@@ -455,7 +458,8 @@ impl Client {
             if state.refreshing {
                 return;
             }
-            (state.refreshing, state.last_fetch) = (true, Instant::now());
+            state.refreshing = true;
+            state.last_fetch = Instant::now();
         }
         let client = self.clone();
         tokio::spawn(async move {

@@ -43,7 +43,8 @@ impl Connections {
     /// Moves disconnected nodes to the end of `order`, because dialing a dead node takes longer than a
     /// request timeout.
     pub(crate) fn order_disconnected_last(&self, mut order: Vec<NodeId>) -> Vec<NodeId> {
-        let (nodes, mut usable) = (self.nodes.lock().unwrap_or_else(PoisonError::into_inner), 0);
+        let nodes = self.nodes.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut usable = 0;
         let is_disconnected = |node: &mut NodeId| {
             let is_disconnected =
                 usable < MAX_ATTEMPTS && nodes.get(node).is_some_and(Client::is_disconnected);

@@ -171,7 +171,8 @@ impl IndexQuery {
             // Every member can coordinate the query equally well, so a random key spreads the load.
             None => rand::random::<u64>().to_string().into_bytes(),
         };
-        let (key, timeout) = (bucket.key(&Bytes::from(routing_name))?, duration(query.timeout_ms));
+        let key = bucket.key(&Bytes::from(routing_name))?;
+        let timeout = duration(query.timeout_ms);
         let message = ClientMessage::IndexQuery(client::IndexQuery { query });
         let page = match bucket.client.request(Operation::Read, &key, &message, timeout).await? {
             ClientMessage::IndexQueryReply(reply) => reply.outcome?,

@@ -105,7 +105,8 @@ impl RangeQuery {
 
     async fn send(self) -> Result<Page, Error> {
         let query = self.to_message()?;
-        let (prefix, timeout) = (query.prefix.clone(), duration(query.options.timeout_ms));
+        let prefix = query.prefix.clone();
+        let timeout = duration(query.options.timeout_ms);
         let message = ClientMessage::RangeQuery(query);
         decode_page(self.bucket.client.request(Operation::Read, &prefix, &message, timeout).await?)
     }

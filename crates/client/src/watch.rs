@@ -76,7 +76,8 @@ impl KeyWatch {
     /// remains usable, and the next call returns any change that has happened in the meantime.
     pub async fn next(&mut self) -> Result<GetResponse, Error> {
         let response = if self.has_started { self.changed().await? } else { self.get.clone().await? };
-        (self.has_started, self.tag) = (true, response.tag());
+        self.has_started = true;
+        self.tag = response.tag();
         self.context = Some(response.context().as_bytes().clone());
         Ok(response)
     }
@@ -139,7 +140,8 @@ impl PageWatch {
     pub async fn next(&mut self) -> Result<Page, Error> {
         loop {
             let client::RangeQuery { prefix, key_range, options } = self.query.to_message()?;
-            let (tag, wait_ms) = (self.tag.clone(), if self.tag.is_some() { WAIT_MS } else { 0 });
+            let tag = self.tag.clone();
+            let wait_ms = if self.tag.is_some() { WAIT_MS } else { 0 };
             let watch = client::Watch { key: prefix, key_range: Some(key_range), options, tag, wait_ms };
             let page = decode_page(self.query.bucket.client.wait(watch).await?)?;
             let tag = Some(page_tag(&self.query.bucket, &page)?);

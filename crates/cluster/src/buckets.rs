@@ -82,8 +82,9 @@ impl Codec for MetadataRecord {
     }
 
     fn decode_from(input: &mut Bytes) -> Result<Self, DecodeError> {
-        let (scope, version, tiebreaker) =
-            (Scope::decode_from(input)?, u64::decode_from(input)?, u64::decode_from(input)?);
+        let scope = Scope::decode_from(input)?;
+        let version = u64::decode_from(input)?;
+        let tiebreaker = u64::decode_from(input)?;
         let content = match &*scope.bucket_type {
             USERS => Content::User(Codec::decode_from(input)?),
             INDEXES => Content::Index(Option::<Index>::decode_from(input)?.map(Arc::new)),
@@ -384,7 +385,8 @@ impl Buckets {
     }
 
     fn insert(&mut self, record: MetadataRecord) {
-        let (digest, bucket) = (record.digest(), record.scope.bucket.clone());
+        let digest = record.digest();
+        let bucket = record.scope.bucket.clone();
         self.strict_keys.set(&record.scope, record.patch().and_then(|patch| patch.strict_keys.clone()));
         let before = match (self.types.get_mut(&record.scope.bucket_type), bucket) {
             (Some(type_entry), Some(bucket)) => type_entry.buckets.insert(bucket, record),
@@ -693,7 +695,8 @@ mod tests {
         // A newer property changes only the records that set it.
         let patch = PropertiesPatch { test_next: Some(true), ..record.patch().expect("properties").clone() };
         let newer = MetadataRecord { content: Content::Properties(patch), ..record };
-        let (bytes, next) = (PROPERTIES.encode(&newer), ClusterVersion::TEST_NEXT);
+        let bytes = PROPERTIES.encode(&newer);
+        let next = ClusterVersion::TEST_NEXT;
         assert_eq!(bytes[0], next.0);
         assert_eq!(PROPERTIES.decode(bytes.clone()), Err(DecodeError::UnsupportedVersion(next.0)));
         assert_eq!(PROPERTIES.with_supported_version(next).decode(bytes), Ok(newer));
@@ -807,7 +810,8 @@ mod tests {
             let w = Some(Quorum::Count(tiebreaker as u8));
             buckets.next_record(&scope("b"), None, &set(None, w), tiebreaker, 3).expect("a valid change")
         };
-        let (mut one, mut other) = (Buckets::initial(), Buckets::initial());
+        let mut one = Buckets::initial();
+        let mut other = Buckets::initial();
         [1, 2].into_iter().for_each(|tiebreaker| one.apply(record(tiebreaker)));
         [2, 1].into_iter().for_each(|tiebreaker| other.apply(record(tiebreaker)));
         assert_eq!(one.digest(), other.digest());
@@ -820,7 +824,8 @@ mod tests {
 
     #[test]
     fn last_backup_moves_back_only_from_future() {
-        let (mut buckets, scope) = (Buckets::initial(), Scope::last_backup());
+        let mut buckets = Buckets::initial();
+        let scope = Scope::last_backup();
         change(&mut buckets, &Scope::backup_max_age(), &PropertiesChange::BackupMaxAge(9));
         for (next, expected) in [
             (backup(2_000, 3_000), Some(2_000)),
@@ -844,7 +849,8 @@ mod tests {
 
     #[test]
     fn later_backup_wins_from_node_that_missed_records() {
-        let (mut buckets, scope) = (Buckets::initial(), Scope::last_backup());
+        let mut buckets = Buckets::initial();
+        let scope = Scope::last_backup();
         [1_000, 2_000].into_iter().for_each(|time| change(&mut buckets, &scope, &backup(time, time)));
         let record = Buckets::initial().next_record(&scope, None, &backup(3_000, 3_000), 1, 3);
         buckets.apply(record.expect("a valid change"));

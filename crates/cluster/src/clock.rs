@@ -158,7 +158,9 @@ impl ClockMonitor {
     /// this run. The clock of an unreachable node is extrapolated from its last samples.
     pub fn slowest_ms(&self, nodes: impl Iterator<Item = NodeId>, now: Now) -> Option<u64> {
         let ours = (now.wall_clock_us / 1_000).min(self.range(now).0);
-        let (mut slowest, mut unreported, mut reported) = (ours, 0, 1);
+        let mut slowest = ours;
+        let mut unreported = 0;
+        let mut reported = 1;
         for node in nodes {
             match self.peer_ms(node, now) {
                 Some(theirs) => {
@@ -202,7 +204,8 @@ impl ClockMonitor {
         let mut ahead: Vec<i64> = self.offsets(now).chain(more).collect();
         ahead.sort_unstable();
         // Of the two middle values, use the one closer to the local clock.
-        let (lower, upper) = (ahead[ahead.len().checked_sub(1)? / 2], ahead[ahead.len() / 2]);
+        let lower = ahead[ahead.len().checked_sub(1)? / 2];
+        let upper = ahead[ahead.len() / 2];
         Some(if lower.unsigned_abs() < upper.unsigned_abs() { lower } else { upper })
     }
 

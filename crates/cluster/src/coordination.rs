@@ -234,7 +234,9 @@ impl Coordination {
 
     /// Begins to hand over this node's keys, for good.
     pub const fn stop(&mut self) {
-        (self.phase, self.has_changed, self.has_input) = (Phase::Stopping, true, true);
+        self.phase = Phase::Stopping;
+        self.has_changed = true;
+        self.has_input = true;
     }
 
     /// Returns `true` if this node is stopping, and every peer that it reaches has taken over and sends it no more puts.
@@ -277,7 +279,8 @@ impl Coordination {
             self.view = None;
         }
         link.received = Some(message);
-        let (asked, mut probes) = (link.asked().to_vec(), std::mem::take(&mut link.probes));
+        let asked = link.asked().to_vec();
+        let mut probes = std::mem::take(&mut link.probes);
         probes.retain(|member, _| asked.binary_search(member).is_ok());
         for member in asked {
             if let Some(probed) = self.links.get_mut(&member).filter(|_| !probes.contains_key(&member)) {
@@ -291,7 +294,8 @@ impl Coordination {
 
     /// Records that [`Timer::Coordination`] has fired.
     pub const fn on_timer(&mut self) {
-        (self.timer, self.has_input) = (None, true);
+        self.timer = None;
+        self.has_input = true;
     }
 
     /// Returns `true` if [`Self::update_routes`] and [`Self::announce`] have anything to do. Takes O(1) time.
@@ -368,7 +372,8 @@ impl Coordination {
             if liveness != (link.is_connected, link.is_alive) {
                 // Earlier acknowledgments do not show that the link works now.
                 self.sequence += 1;
-                (link.sequence, link.in_flight) = (self.sequence, None);
+                link.sequence = self.sequence;
+                link.in_flight = None;
             }
             (link.is_connected, link.is_alive) = liveness;
             layout.is_member(node) || link.is_connected && !layout.is_removed(node)
@@ -379,7 +384,8 @@ impl Coordination {
     /// zones, and from those that serve, because the others may not have connected yet. Within such a group, the peers
     /// that follow this node's ID come first, which spreads the work.
     fn choose_witnesses(&self, cx: &StepContext, layout: &Layout) -> Vec<NodeId> {
-        let (local_id, mut counts) = (cx.local_id(), BTreeMap::new());
+        let local_id = cx.local_id();
+        let mut counts = BTreeMap::new();
         let mut ranked = Vec::with_capacity(self.links.len());
         for (&node, link) in self.links.range(local_id..).chain(self.links.range(..local_id)) {
             let can_relay = link.can_relay();
@@ -464,7 +470,8 @@ impl Coordination {
             }
         };
         let states: Vec<CoordinationState> = self.links.iter().map(state_toward).collect();
-        let (now, mut is_pending) = (cx.now.monotonic, self.connecting_since.is_some());
+        let now = cx.now.monotonic;
+        let mut is_pending = self.connecting_since.is_some();
         for ((node, link), state) in self.links.iter_mut().zip(states) {
             if state.claim > link.state.claim {
                 // This node may already be running the additional puts.
@@ -474,7 +481,8 @@ impl Coordination {
             let acked = link.acked(cx).unwrap_or_default();
             if state != link.state || acked > link.sequence {
                 self.sequence = self.sequence.max(acked) + 1;
-                (link.state, link.sequence) = (state, self.sequence);
+                link.state = state;
+                link.sequence = self.sequence;
             }
             is_pending |= link.route.path == Path::Unknown || link.route.layout < self.layout;
             is_pending |= link.lossy.is_some() && link.route.claim != Claim::Nothing;

@@ -99,7 +99,8 @@ impl LayoutSync {
 
     /// Sends the current layout to `to`, unless it was sent recently.
     pub(crate) fn send_if_due(&mut self, cx: &mut StepContext, map: &PartitionMap, to: NodeId) {
-        let (now, layout_id) = (cx.now.monotonic, map.layout().id());
+        let now = cx.now.monotonic;
+        let layout_id = map.layout().id();
         let was_sent =
             |(sent, at): &(LayoutId, Instant)| *sent == layout_id && now < *at + RESEND_INTERVAL_US;
         if !self.last_sent.get(&to).is_some_and(was_sent) {

@@ -80,9 +80,11 @@ impl ClusterState {
         members: Members,
     ) -> Self {
         let clock = ClockMonitor::new(map.layout().members().len() == 1);
-        let (peers, updates) = (Peers::default(), PendingUpdates::default());
+        let peers = Peers::default();
+        let updates = PendingUpdates::default();
         let layouts = LayoutSync::new(map.layout().id());
-        let (totals, coordination) = (NodeTotals::default(), Coordination::new(map.layout().id()));
+        let totals = NodeTotals::default();
+        let coordination = Coordination::new(map.layout().id());
         Self {
             totals,
             map,

@@ -137,7 +137,8 @@ impl Members {
             self.gossip(cx, peers, GossipInput::Remove { node, at: layout.version() });
         }
         for member in layout.members().iter().filter(|member| member.id != local_id) {
-            let (node, addresses) = (member.id, self.addresses(member.id).to_vec());
+            let node = member.id;
+            let addresses = self.addresses(member.id).to_vec();
             cx.out.push(Effect::Addresses { node, addresses });
         }
     }
@@ -172,7 +173,8 @@ fn perform(cx: &mut StepContext, peers: &mut Peers, effect: GossipEffect) -> Opt
             cx.send(to, id, MESSAGE_TTL_US, PeerMessage::Gossip(gossip));
         }
         GossipEffect::Store(record) => {
-            let (node, addresses) = (record.node, record.metadata.addresses.clone());
+            let node = record.node;
+            let addresses = record.metadata.addresses.clone();
             cx.out.push(Effect::Addresses { node, addresses });
             return Some(MEMBER.keyed_row(&node, &record));
         }

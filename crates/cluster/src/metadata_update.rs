@@ -79,7 +79,8 @@ impl ClusterState {
             let error = PropertiesError::TooMany { limit: MAX_CUSTOM_BUCKETS };
             return cx.reply(request_id, Response::SetProperties(Err(error)));
         }
-        let (tiebreaker, replicas) = (cx.random(), self.map.replication_factor());
+        let tiebreaker = cx.random();
+        let replicas = self.map.replication_factor();
         let record = match self.buckets.next_record(&scope, self.newest(&scope), change, tiebreaker, replicas)
         {
             Ok(record) => record,
@@ -107,7 +108,8 @@ impl ClusterState {
             missing.retain(|node| *node == cx.local_id() || self.can_confirm(*node));
         }
         let others: Vec<NodeId> = missing.iter().copied().filter(|node| *node != cx.local_id()).collect();
-        let (deadline, id) = (cx.deadline_after(timeout), cx.next_request_id());
+        let deadline = cx.deadline_after(timeout);
+        let id = cx.next_request_id();
         let step = version_step(&scope, change);
         self.updates.updates.insert(
             id,
@@ -141,7 +143,8 @@ impl ClusterState {
             }
         }
         // A user must not be able to delay its revocation, with changes of its own or by filling the disk.
-        let (changes, step) = (&self.updates.updates, version_step(scope, change));
+        let changes = &self.updates.updates;
+        let step = version_step(scope, change);
         let is_busy = changes.values().filter(|other| other.step >= step).count() >= MAX_CONCURRENT_UPDATES
             || changes.values().any(|other| other.scope == *scope && other.step >= step);
         // Dropping an index frees space, and a new one is not built until there is enough.
@@ -185,7 +188,8 @@ impl ClusterState {
         record: MetadataRecord,
         waiters: Option<(NodeId, RequestId)>,
     ) {
-        let (scope, precedence) = (record.scope.clone(), record.precedence());
+        let scope = record.scope.clone();
+        let precedence = record.precedence();
         let row = PROPERTIES.keyed_row(&scope, &record);
         // Nodes waiting for the superseded record are acknowledged with the newer one.
         let before = self.updates.unsynced.remove(&scope);
@@ -201,7 +205,8 @@ impl ClusterState {
     ///
     /// Does nothing if any member has no recent heartbeat or has different records.
     pub fn accept_lost_users(&mut self, cx: &mut StepContext) {
-        let (now, ours) = (cx.now.monotonic, self.buckets.digest());
+        let now = cx.now.monotonic;
+        let ours = self.buckets.digest();
         let has_same = |other| {
             self.peers.recent_heartbeat(other, now).is_some_and(|heartbeat| heartbeat.properties == ours)
         };
@@ -326,8 +331,8 @@ impl ClusterState {
     pub fn send_all_records(&self, cx: &mut StepContext, node: NodeId) {
         // A node serves Redis keys once it has the marker. Messages can be lost, so the records with patterns
         // precede the marker in the same message, which is the last one.
-        let (marker, mut records) =
-            (Buckets::users_marker().scope, self.buckets.records().collect::<Vec<_>>());
+        let marker = Buckets::users_marker().scope;
+        let mut records = self.buckets.records().collect::<Vec<_>>();
         records.sort_by_key(|record| (record.scope == marker, StrictKeys::applies_to(&record.scope)));
         for records in records.rchunks(MAX_RECORDS_PER_MESSAGE).rev() {
             send_records(cx, node, records.iter().copied().map(|record| PROPERTIES.encode(record)).collect());

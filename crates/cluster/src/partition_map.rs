@@ -412,7 +412,8 @@ mod tests {
                     let written = map.write_sets(P, required(w)).current;
                     let sum = usize::from(read.required) + usize::from(written.required);
                     assert!(sum > read.owners.len(), "N from {from} to {to}, R = {r}, W = {w}");
-                    let (primaries, old_count) = (map.read_primaries(P, r), usize::from(from));
+                    let primaries = map.read_primaries(P, r);
+                    let old_count = usize::from(from);
                     assert!(
                         usize::from(primaries) + usize::from(w.min(from)) > old_count,
                         "PR = {r}, PW = {w}"

@@ -159,7 +159,8 @@ impl Peers {
 
     fn update(&mut self, node: NodeId, now: Instant, change: impl FnOnce(&mut Peer)) {
         let peer = self.peers.entry(node).or_default();
-        let (before, was_connected) = (peer.state(), peer.is_connected);
+        let before = peer.state();
+        let was_connected = peer.is_connected;
         change(peer);
         self.liveness_changes += u64::from((peer.state(), peer.is_connected) != (before, was_connected));
         if peer.state() != before {

@@ -466,7 +466,8 @@ mod tests {
     #[test]
     fn peer_is_stale_only_for_timeline_before_recorded_loss() {
         let reporter = |id, boot| {
-            let (mut peer, node) = (start_run(None, 0, 77), start_run(None, 0, id));
+            let mut peer = start_run(None, 0, 77);
+            let node = start_run(None, 0, id);
             node.on_synced(10);
             peer.on_synced(1);
             peer.record_heartbeat(ME, &Heartbeat { boot, ..heartbeat(&node) });

@@ -23,7 +23,8 @@ impl HostPort {
     #[must_use]
     pub fn parse(address: &str) -> Option<Self> {
         let (host, port) = address.rsplit_once(':')?;
-        let (host, port) = (host.trim_matches(['[', ']']).to_owned(), port.parse().ok()?);
+        let host = host.trim_matches(['[', ']']).to_owned();
+        let port = port.parse().ok()?;
         (!host.is_empty()).then_some(Self { host, port })
     }
 
@@ -68,7 +69,8 @@ impl Config {
 
     /// Returns the address of the port that listens on `bound`. Its host is unspecified if the settings name none.
     fn direct_address(&self, bound: SocketAddr, has_tls: bool) -> HostPort {
-        let (ip, quic_ip) = (bound.ip(), self.quic_addr.ip());
+        let ip = bound.ip();
+        let quic_ip = self.quic_addr.ip();
         // `advertise_addr` names the interface of `quic_addr`, which may not be the one for clients.
         let is_same_interface = quic_ip == ip || quic_ip.is_unspecified();
         let needs_name = ip.is_unspecified() || has_tls && is_same_interface && !ip.is_loopback();

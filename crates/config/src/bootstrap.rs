@@ -115,7 +115,8 @@ pub fn create_node_dir<T>(
     engine: EngineKind,
     fill: impl FnOnce(&Config) -> anyhow::Result<T>,
 ) -> anyhow::Result<T> {
-    let (NodeSpec { name, http, redis, quic }, engine) = (spec, engine.name());
+    let NodeSpec { name, http, redis, quic } = spec;
+    let engine = engine.name();
     let unfinished = parent.join(format!("new-{name}"));
     // Remove the remains of a failed attempt.
     let _ = fs::remove_dir_all(&unfinished);
@@ -231,12 +232,14 @@ mod tests {
 
     #[test]
     fn store_exists_after_waiting_for_concurrent_init() {
-        let (directory, any) = (tempfile::tempdir().unwrap(), SocketAddr::from(([127, 0, 0, 1], 0)));
+        let directory = tempfile::tempdir().unwrap();
+        let any = SocketAddr::from(([127, 0, 0, 1], 0));
         let spec = NodeSpec { name: "n1".to_owned(), http: any, redis: any, quic: any };
         let ca = CertificateAuthority::create("test").unwrap();
         let issued = ca.issue_node(&[]).unwrap();
         let layout = initial_layout(&[Member::new(issued.node.unwrap())], 1, 2).unwrap();
-        let (identity, ring) = (Identity::new(&ca, &issued), initial_ring("test", Vec::new(), layout));
+        let identity = Identity::new(&ca, &issued);
+        let ring = initial_ring("test", Vec::new(), layout);
         let race = |config: &Config| {
             std::thread::scope(|scope| {
                 let init = scope.spawn(|| write_node_files(config, &identity, &ring));

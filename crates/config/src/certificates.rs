@@ -35,8 +35,9 @@ pub fn read(config: &Config) -> anyhow::Result<Credentials> {
     if config.ca_key_file.exists() {
         ensure_private(&config.ca_key_file)?;
     }
-    let (ca, cert, key) =
-        (read_file(&config.ca_file)?, read_file(&config.cert_file)?, read_file(&config.key_file)?);
+    let ca = read_file(&config.ca_file)?;
+    let cert = read_file(&config.cert_file)?;
+    let key = read_file(&config.key_file)?;
     Ok(Credentials::from_pem(ca.as_bytes(), cert.as_bytes(), key.as_bytes())?)
 }
 
@@ -58,7 +59,8 @@ pub fn reload_https(config: &Config, server: &TlsServer) -> anyhow::Result<()> {
 
 /// Loads the certificate that commands with `--config` request, whichever certificate other clients receive.
 fn load_node_certificate(config: &Config, server: &TlsServer) -> anyhow::Result<()> {
-    let (cert, key) = (read_file(&config.cert_file)?, read_file(&config.key_file)?);
+    let cert = read_file(&config.cert_file)?;
+    let key = read_file(&config.key_file)?;
     Ok(server.set_node_certificate(cert.as_bytes(), key.as_bytes())?)
 }
 
@@ -160,7 +162,8 @@ pub fn drop_old_cas(config: &Config) -> anyhow::Result<()> {
     let all = read_file(&config.ca_file)?;
     let first = all.split_inclusive(END).next().unwrap_or_default();
     // The node would be isolated if its own certificate was not issued by the newest CA.
-    let (cert, key) = (read_file(&config.cert_file)?, read_file(&config.key_file)?);
+    let cert = read_file(&config.cert_file)?;
+    let key = read_file(&config.key_file)?;
     Credentials::from_pem(first.as_bytes(), cert.as_bytes(), key.as_bytes())?
         .verify()
         .context("this node's certificate was issued by the old CA; run `gramme certificate renew` first")?;
@@ -256,7 +259,8 @@ mod tests {
         ] {
             write_private(path, pem.as_bytes()).unwrap();
         }
-        let (mut renewer, first_expiry) = (CertRenewer::new(&config), not_after(&config).unwrap());
+        let mut renewer = CertRenewer::new(&config);
+        let first_expiry = not_after(&config).unwrap();
         let after_days = |days: u64| unix_time() + Duration::from_secs(days * 86_400);
         assert!(!renewer.poll_at(&config, after_days(240)));
         assert!(renewer.poll_at(&config, after_days(245)));

@@ -251,7 +251,8 @@ impl ConfigReader {
             }
         };
         for (key, value) in table.get_ref() {
-            let (name, source) = (key.get_ref(), source(key.span().start));
+            let name = key.get_ref();
+            let source = source(key.span().start);
             let Some(setting) = SETTINGS.iter().find(|setting| setting.name == name) else {
                 self.errors.push(format!("{source}: {name}: unknown setting"));
                 continue;
@@ -277,7 +278,8 @@ impl ConfigReader {
         let advertise_addr = self.parse("advertise_addr", advertised);
         let ca_key_file = self.path("ca_key_file");
         let ca_file = self.path("ca_file");
-        let (cert_file, key_file) = (self.path("cert_file"), self.path("key_file"));
+        let cert_file = self.path("cert_file");
+        let key_file = self.path("key_file");
         let ring_file = self.path("ring_file");
         let join_token_file =
             self.parse("join_token_file", |path| Ok((!path.is_empty()).then(|| path.to_owned())));
@@ -313,7 +315,8 @@ impl ConfigReader {
         let (insecure_http, http_tls) = self.security_settings("http", http_addr, "use --insecure-http");
         let (insecure_redis, redis_tls) =
             self.security_settings("redis", redis_addr.flatten(), "set insecure_redis = true");
-        let (tls_cert_file, tls_key_file) = (self.path("tls_cert_file"), self.path("tls_key_file"));
+        let tls_cert_file = self.path("tls_cert_file");
+        let tls_key_file = self.path("tls_key_file");
         let http_allowed_hosts = self.parse("http_allowed_hosts", hosts);
         let seeds = self.parse("seeds", |value| advertised(value).map(Option::unwrap_or_default));
         Some(Config {
@@ -372,8 +375,8 @@ impl ConfigReader {
         address: Option<SocketAddr>,
         insecure_hint: &str,
     ) -> (Option<bool>, Option<bool>) {
-        let (is_insecure, setting) =
-            (self.parse(&format!("insecure_{name}"), boolean), format!("{name}_tls"));
+        let is_insecure = self.parse(&format!("insecure_{name}"), boolean);
+        let setting = format!("{name}_tls");
         let exposed = address.filter(|address| !address.ip().is_loopback() && is_insecure == Some(false));
         let has_tls = self
             .parse(&setting, |value| if value.is_empty() { Ok(exposed.is_some()) } else { boolean(value) });

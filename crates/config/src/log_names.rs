@@ -33,7 +33,8 @@ pub fn annotate(line: &str) -> Option<String> {
     if found.is_empty() {
         return None;
     }
-    let (line, names) = (line.trim_end(), found.into_values().collect::<Vec<_>>().join(","));
+    let line = line.trim_end();
+    let names = found.into_values().collect::<Vec<_>>().join(",");
     Some(match line.strip_suffix('}').filter(|_| line.starts_with('{')) {
         Some(fields) => format!("{fields},\"names\":\"{names}\"}}\n"),
         None => format!("{line} names={names}\n"),
@@ -46,7 +47,8 @@ mod tests {
 
     #[test]
     fn names_are_appended_to_text_and_json() {
-        let (first, second) = (NodeId(0xa1), NodeId(0xa2));
+        let first = NodeId(0xa1);
+        let second = NodeId(0xa2);
         record(first, "n1");
         record(second, "n\"2");
         let text = format!("members {second}, {first}");

@@ -108,7 +108,8 @@ mod tests {
     fn reserve_skips_ports_that_are_reserved_or_in_use() {
         let ip = IpAddr::V4(Ipv4Addr::LOCALHOST);
         let port = pick(ip, 1, &[]).expect("a free port")[0];
-        let (mut first, mut second) = (Reservations::default(), Reservations::default());
+        let mut first = Reservations::default();
+        let mut second = Reservations::default();
         assert_eq!(first.reserve(ip, port, 1), [Some(port)]);
         assert_eq!(second.reserve(ip, port, 1), [None]);
         let listener = TcpListener::bind((ip, port)).expect("the node can bind a reserved port");

@@ -51,7 +51,8 @@ impl RingFile {
         );
         rest.advance(MAGIC.len());
         NewerFormatError::check_version("the file", ClusterVersion::decode_from(&mut rest)?, supported)?;
-        let (current, previous) = (Codec::decode_from(&mut rest)?, Codec::decode_from(&mut rest)?);
+        let current = Codec::decode_from(&mut rest)?;
+        let previous = Codec::decode_from(&mut rest)?;
         let ring = match RingReply::decode_from(&mut rest) {
             Err(DecodeError::UnsupportedVersion(_)) => return Err(NewerFormatError::new("the file").into()),
             ring => ring?,

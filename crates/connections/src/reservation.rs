@@ -45,7 +45,8 @@ impl ClientMemory {
         connections: Arc<Connections>,
         rejections: Arc<Rejections>,
     ) -> Arc<Self> {
-        let (pool, overflow) = (FairPool::new(pool_bytes), Arc::new(Semaphore::new(1)));
+        let pool = FairPool::new(pool_bytes);
+        let overflow = Arc::new(Semaphore::new(1));
         let max_request_bytes = (pool_bytes as usize / 2).max(4 * max_value_bytes);
         Arc::new(Self { pool, overflow, max_request_bytes, claims: Arc::default(), connections, rejections })
     }
@@ -120,7 +121,9 @@ impl Reservation {
     pub fn try_resize(&mut self, bytes: usize) -> bool {
         let tracked = self.tracked(bytes);
         if tracked == 0 {
-            (self.permit, self.overflow, self.transfer) = (None, None, None);
+            self.permit = None;
+            self.overflow = None;
+            self.transfer = None;
             self.credit_us = MAX_CREDIT_US;
         } else if self.try_resize_permit(tracked) {
             self.overflow = None;
@@ -230,7 +233,9 @@ impl Reservation {
         self.end_transfer();
         let tracked = self.tracked(bytes);
         let missing = tracked.saturating_sub(self.pooled());
-        let (memory, client, permit) = (&self.memory, &self.client, &mut self.permit);
+        let memory = &self.memory;
+        let client = &self.client;
+        let permit = &mut self.permit;
         let from_pool = async move {
             if let Some(held) = permit.as_mut() {
                 held.grow(missing).await;
@@ -258,7 +263,8 @@ impl Reservation {
                 return Err(MemoryTimeout);
             }
         };
-        (self.overflow, self.bytes) = (overflow, bytes);
+        self.overflow = overflow;
+        self.bytes = bytes;
         Ok(())
     }
 }

@@ -105,7 +105,8 @@ pub fn enable() {
 ///
 /// Has no effect on a thread that has not called [`enable`].
 pub fn client_task<F: Future>(future: F) -> impl Future<Output = F::Output> {
-    let (mut future, mut ticket) = (Box::pin(future), None);
+    let mut future = Box::pin(future);
+    let mut ticket = None;
     poll_fn(move |cx| {
         if with_turns(|turns| turns.admit(&mut ticket, cx.waker())) == Some(false) {
             return Poll::Pending;
@@ -147,7 +148,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn other_task_runs_between_expensive_clients() {
         enable();
-        let (count, order) = (2 * MAX_TASKS_PER_TURN, Arc::new(Mutex::new(Vec::new())));
+        let count = 2 * MAX_TASKS_PER_TURN;
+        let order = Arc::new(Mutex::new(Vec::new()));
         for client in 0..count {
             let order = Arc::clone(&order);
             tokio::spawn(client_task(async move {

@@ -185,7 +185,8 @@ impl DedupTable {
         );
         let Some(state) = state else { return Requesters::new() };
         let State::InFlight { writer_context, requesters } = state else { return Requesters::new() };
-        let (writer_context, requesters) = (std::mem::take(writer_context), std::mem::take(requesters));
+        let writer_context = std::mem::take(writer_context);
+        let requesters = std::mem::take(requesters);
         *state = State::Done(outcome.clone().and_then(|done| outcome_for_duplicates(done, writer_context)));
         if planted!(EvictDedupEarly) {
             self.index.remove(&put_id);

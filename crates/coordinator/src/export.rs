@@ -380,6 +380,7 @@ fn send_request(local: &mut ShardContext<'_>, owner: NodeId, id: RequestId, requ
 /// The bounds default to those of the partition.
 pub fn hash_range_in(partition: PartitionId, first: Option<u64>, last: Option<u64>) -> Option<(u64, u64)> {
     let (begin, end) = partition.range();
-    let (first, last) = (first.unwrap_or(begin), last.unwrap_or(end));
+    let first = first.unwrap_or(begin);
+    let last = last.unwrap_or(end);
     (begin <= first && first <= last && last <= end).then_some((first, last))
 }

@@ -137,12 +137,14 @@ impl Entry<PendingForward> {
     fn send(&mut self, local: &mut ShardContext<'_>, owner: NodeId, next_hop: NodeId) {
         debug_assert!(matches!(self.stage, Stage::Waiting(_)), "two owners must never have the same put");
         let ShardContext { cx, cluster, .. } = local;
-        let (ttl, mut put) = (self.remaining_us(cx), self.put.clone());
+        let ttl = self.remaining_us(cx);
+        let mut put = self.put.clone();
         // The owner gets 90% of the remaining time, so that its reply still arrives before the deadline.
         put.options.timeout_ms = (ttl * 9 / 10_000) as u32;
         let window_us = self.window_us.min(ttl).min(self.sender_window_us(cx));
         let peer_ms = cluster.clock.peer_ms(next_hop, cx.now).unwrap_or_else(|| cluster.clock.now_ms(cx.now));
-        let (start_by, start_by_ms) = (cx.now.monotonic + window_us, peer_ms + window_us / 1_000);
+        let start_by = cx.now.monotonic + window_us;
+        let start_by_ms = peer_ms + window_us / 1_000;
         put.options.start_by_ms = Some(start_by_ms);
         // An owner would treat a second attempt with the same ID as a duplicate, and repeat its rejection.
         let PutId { origin, boot, request } = match self.attempts {
@@ -255,8 +257,8 @@ impl Coordinator {
         }
         cx.stats.puts_awaited_coordinator += u64::from(forward.backoff_us == FIRST_BACKOFF_US);
         let at = cx.now.monotonic + forward.backoff_us;
-        (forward.stage, forward.backoff_us) =
-            (Stage::Waiting(at), MAX_BACKOFF_US.min(2 * forward.backoff_us));
+        forward.stage = Stage::Waiting(at);
+        forward.backoff_us = MAX_BACKOFF_US.min(2 * forward.backoff_us);
         cx.timers.set(at, Timer::Forward(id));
     }
 

@@ -96,7 +96,8 @@ impl CheckedGet {
         if self.read_all || self.zones > 1 || !self.session.is_empty() {
             return None;
         }
-        let (map, partition) = (&cluster.map, self.hashed_key.partition);
+        let map = &cluster.map;
+        let partition = self.hashed_key.partition;
         let ReplicaSet { owners, required } = map.read_sets(partition, self.r).current;
         let primaries = if self.pr == 0 { 0 } else { map.read_primaries(partition, self.pr) };
         Some(ReplicaSet { owners, required: required.max(primaries) })
@@ -158,7 +159,8 @@ impl Entry<PendingGet> {
         let projection = self.fsm.projection().cloned();
         self.fsm = new_get_fsm(cluster, self.hashed_key.partition, self.r, self.pr);
         self.fsm.set_projection(projection);
-        (self.includes_fallbacks, self.read_all) = (false, true);
+        self.includes_fallbacks = false;
+        self.read_all = true;
         self.decoder = ReadReplyDecoder::default();
         self.key_range.iter_mut().for_each(|key_range| key_range.1.clear());
         self.memory.release();
@@ -241,7 +243,8 @@ impl Coordinator {
         } = get;
         let mut fsm = new_get_fsm(local.cluster, hashed_key.partition, r, pr);
         fsm.set_projection(projection);
-        let (includes_fallbacks, backoff_us) = (false, SESSION_MIN_BACKOFF_US);
+        let includes_fallbacks = false;
+        let backoff_us = SESSION_MIN_BACKOFF_US;
         let get = PendingGet {
             requester,
             hashed_key,
@@ -272,7 +275,9 @@ impl Coordinator {
             get.state.fsm.allow_fallbacks(max_fallbacks(local.cluster, get.state.hashed_key.partition));
             assign_fallbacks_for_unreachable(local, get.hashed_key.partition, &mut get.fsm, None);
         }
-        let (partition, read_all, deadline) = (get.hashed_key.partition, get.read_all, get.deadline());
+        let partition = get.hashed_key.partition;
+        let read_all = get.read_all;
+        let deadline = get.deadline();
         get.route = self.read_router.route(local, partition, &mut get.fsm, read_all, deadline);
         get.fsm.participants().for_each(|to| send_first_read(local, id, get, to));
     }
@@ -571,8 +576,10 @@ impl Coordinator {
 
     fn send_query(&mut self, local: &mut ShardContext<'_>, pending: PendingQuery) {
         let Some(get) = self.gets.get(pending.get) else { return debug_panic!("the get has ended") };
-        let (query_id, to) = (local.cx.next_request_id(), pending.query.node);
-        let (dots, needs_values) = (pending.query.dots.clone(), pending.is_value_fetch);
+        let query_id = local.cx.next_request_id();
+        let to = pending.query.node;
+        let dots = pending.query.dots.clone();
+        let needs_values = pending.is_value_fetch;
         // A check may reveal newer versions, which the earlier excerpts do not describe.
         let projection = get.projection_for(local.cx, to).filter(|_| !needs_values).cloned();
         let extras = Some(Box::new(peer::ReadExtras {
@@ -647,10 +654,8 @@ impl Coordinator {
         let Some(get) = self.gets.get_mut(id) else { return debug_panic!("the get has ended") };
         match get.requester {
             GetRequester::Range(page) => {
-                let (replica_rows, owners) = (
-                    get.key_range.take().map(|key_range| key_range.1).unwrap_or_default(),
-                    get.fsm.owners_responded(),
-                );
+                let replica_rows = get.key_range.take().map(|key_range| key_range.1).unwrap_or_default();
+                let owners = get.fsm.owners_responded();
                 self.on_range_event(local, page, result.map(|_| RangeEvent::Rows(replica_rows, owners)));
             }
             GetRequester::Item(page) => {

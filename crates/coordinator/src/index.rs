@@ -218,7 +218,9 @@ impl PendingPage {
             }
         }
         let Stage::Collecting(Round { rows, through, .. }) = &mut self.stage else { return Ok(true) };
-        let (found, through, searched) = (std::mem::take(rows), through.take(), self.range.clone());
+        let found = std::mem::take(rows);
+        let through = through.take();
+        let searched = self.range.clone();
         match &through {
             Some(through) => self.range.skip_through(through, self.query.is_reversed),
             None => self.range.from = self.range.to.clone(),
@@ -402,7 +404,8 @@ impl Coordinator {
             return self.complete_index_query(local.cx, id, Ok(end));
         }
         // A get times out before the query does, so that the error can name the replicas.
-        let (window, timeout_ms) = (page.window(), remaining_ms - remaining_ms / 16);
+        let window = page.window();
+        let timeout_ms = remaining_ms - remaining_ms / 16;
         let PendingPage {
             stage: Stage::Confirming(Candidates { rows, started, .. }),
             index,
@@ -443,7 +446,8 @@ impl Coordinator {
             return local.cx.forward_to_shard(shard, Input::Candidate(candidate.into()));
         }
         let IndexQueries { reads, reads_started, .. } = &mut self.index_queries;
-        let (request_id, get) = (ClientRequestId(FIRST_READ_ID + *reads_started), candidate.get.clone());
+        let request_id = ClientRequestId(FIRST_READ_ID + *reads_started);
+        let get = candidate.get.clone();
         *reads_started += 1;
         reads.insert(request_id, candidate);
         local.cx.capture_reply(request_id);
@@ -480,7 +484,8 @@ impl Coordinator {
 
     /// Records the outcome of a candidate's get, or passes it to the shard of its query.
     pub fn on_verdict(&mut self, local: &mut ShardContext<'_>, verdict: Verdict) {
-        let (id, shard) = (verdict.query, verdict.query.shard(local.cx.shard_range.depth));
+        let id = verdict.query;
+        let shard = verdict.query.shard(local.cx.shard_range.depth);
         if shard != local.cx.shard_index() {
             return local.cx.forward_to_shard(shard, Input::Verdict(verdict.into()));
         }

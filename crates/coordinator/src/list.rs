@@ -204,7 +204,8 @@ impl Coordinator {
         };
         let Cursor { hash, after } = request.after.clone().unwrap_or(Cursor::at(KeyHash(0)));
         // The page ends with this shard, because its gets must run on the shard of their keys.
-        let (partition, last) = (cluster.map.layout().partition_of(hash), cx.shard_range.range().1);
+        let partition = cluster.map.layout().partition_of(hash);
+        let last = cx.shard_range.range().1;
         let message = ListKeys {
             header: request_header(cluster, partition),
             layout: cluster.map.layout().id(),

@@ -117,8 +117,8 @@ impl Coordinator {
             }
             queue.waiting.push((get.hashed_key.hash.0, id));
         }
-        let (confirmation, memory) =
-            (peer.map_or(Confirmation::NotNeeded, Confirmation::Awaited), self.memory.acquire(0));
+        let confirmation = peer.map_or(Confirmation::NotNeeded, Confirmation::Awaited);
+        let memory = self.memory.acquire(0);
         let local_get = LocalGet { request_id, get, snapshot: None, confirmation, hedge, memory };
         self.local_gets.gets.insert(id, Box::new(local_get));
     }
@@ -132,7 +132,8 @@ impl Coordinator {
             // Each of the peer's shards then answers one part of the list.
             queue.waiting.sort_unstable();
             let (hashes, gets) = queue.waiting.drain(..).map(|(hash, id)| (hash, Some(id))).unzip();
-            let (id, layout) = (local.cx.next_request_id(), local.cluster.map.layout().id());
+            let id = local.cx.next_request_id();
+            let layout = local.cluster.map.layout().id();
             queue.in_flight = Some(RoundTrip { id, gets });
             let request = ReadDigests { layout, offset: 0, hashes };
             local.cx.send(*peer, id, REQUEST_TTL_US, PeerMessage::ReadDigests(request));

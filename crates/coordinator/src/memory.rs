@@ -112,7 +112,8 @@ mod tests {
 
     #[test]
     fn watches_have_separate_limit_and_share_per_client() {
-        let (memory, max_bytes) = (RequestMemory::default(), 100 * WATCH_BYTES);
+        let memory = RequestMemory::default();
+        let max_bytes = 100 * WATCH_BYTES;
         let mut permits: Vec<_> = std::iter::from_fn(|| memory.try_acquire_watch(1, 10, max_bytes)).collect();
         assert_eq!(permits.len(), 75);
         assert!(memory.try_acquire_watch(2, 10, max_bytes).is_some());

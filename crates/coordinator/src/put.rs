@@ -210,7 +210,8 @@ impl PendingPut {
         if !self.params.options.sloppy.unwrap_or(self.params.properties.sloppy) {
             return;
         }
-        let (partition, local_id) = (self.hashed_key.partition, local.cx.local_id());
+        let partition = self.hashed_key.partition;
+        let local_id = local.cx.local_id();
         self.fsm.allow_fallbacks(max_fallbacks(local.cluster, partition));
         let own_position = (!local.store.owns(partition)).then(ReplicaPosition::default);
         if let Some(position) = own_position {
@@ -474,7 +475,8 @@ impl Coordinator {
             Some((origin, request)) => PutId { origin, boot: 0, request },
             None => PutId { origin: local.cx.local_id().0, boot: local.cx.boot, request },
         };
-        let (requester, restores) = (PutRequester::Client(request_id, put.key.clone()), put.is_restore);
+        let requester = PutRequester::Client(request_id, put.key.clone());
+        let restores = put.is_restore;
         let put = match put.verify_contexts(&local.cx.config.signing_keys) {
             Ok(put) => put,
             Err(error) => return local.cx.reply(request_id, Response::Put(Err(error.into()))),
@@ -651,8 +653,8 @@ impl Coordinator {
             false => PutDurability::for_bucket(properties.durability, requirements.dw, is_eligible),
         };
         let fsm = PutFsm::new(&local.cluster.map.write_sets(hashed_key.partition, quorum), requirements);
-        let (deadline, memory) =
-            (local.cx.deadline_after(options.timeout_ms), self.memory.acquire(mutation.size()));
+        let deadline = local.cx.deadline_after(options.timeout_ms);
+        let memory = self.memory.acquire(mutation.size());
         let params = PutParams { options, read_options, properties, quorum, durability, is_provisional };
         let read =
             must_read(&hashed_key, &mutation).then(|| options_for_read(local.cluster, &params, &mutation));
@@ -668,7 +670,8 @@ impl Coordinator {
         put.assign_initial_fallbacks(local);
         match read {
             Some(options) => {
-                let (requester, key) = (GetRequester::PendingPut(put.id()), put.hashed_key.key.clone());
+                let requester = GetRequester::PendingPut(put.id());
+                let key = put.hashed_key.key.clone();
                 self.start_get(local, requester, key, &options);
             }
             None => local.store.load_for_request(local.cx, &put.hashed_key, put.id()),
@@ -707,7 +710,9 @@ impl Coordinator {
         }
         let remaining_ms = put.remaining_ms(local.cx);
         let timeout_ms = COMPLETE_READ_TIMEOUT_MS.min(remaining_ms / 4);
-        let (r, pr, sloppy) = (Quorum::All, Quorum::All, Some(false));
+        let r = Quorum::All;
+        let pr = Quorum::All;
+        let sloppy = Some(false);
         let options = GetOptions { r, pr, timeout_ms, sloppy, ..GetOptions::default() };
         self.start_get(local, GetRequester::CompleteRead(id), put.hashed_key.key.clone(), &options);
     }
@@ -745,7 +750,8 @@ impl Coordinator {
             // The put restarts once this node has the newer layout.
             return;
         }
-        let (zone, requested) = (local.cluster.map.zone(from), put.params.durability.for_node(is_own));
+        let zone = local.cluster.map.zone(from);
+        let requested = put.params.durability.for_node(is_own);
         let action = match status {
             None => put.fsm.on_ack(to_ack(from, zone, requested, reply.header)),
             Some(failure) => {
@@ -828,7 +834,8 @@ impl Coordinator {
             && let ResponseState::Delayed(receipt) = *response
             && !write.must_wait(&params.options, fsm)
         {
-            let (put_id, done) = (*put_id, build_result(&hashed_key.key, params, fsm, write, receipt));
+            let put_id = *put_id;
+            let done = build_result(&hashed_key.key, params, fsm, write, receipt);
             *response = ResponseState::Sent;
             self.memory.mark_lingering(&mut put.memory);
             put.limit_deadline(cx, linger_us);
@@ -978,8 +985,8 @@ impl Coordinator {
     fn restart_put(&mut self, local: &mut ShardContext<'_>, old: RequestId) {
         let Some(put) = self.puts.renumber(local.cx, old) else { return debug_panic!("the put has ended") };
         local.cx.stats.puts_restarted += 1;
-        let (id, needs_quorum) =
-            (put.id(), matches!(put.stage, Stage::Replicating(_, ResponseState::AwaitingQuorum)));
+        let id = put.id();
+        let needs_quorum = matches!(put.stage, Stage::Replicating(_, ResponseState::AwaitingQuorum));
         debug_assert_ne!(needs_quorum, put.fsm.has_responded());
         if needs_quorum {
             reset_quorum(local, put);
@@ -1034,7 +1041,8 @@ fn options_for_read(cluster: &ClusterState, params: &PutParams, mutation: &Mutat
     let mut options = GetOptions { timeout_ms: params.options.timeout_ms, ..params.read_options.clone() };
     // Reading must not make a write that can merge with unobserved ones less available than W requires.
     if mutation.is_additive() {
-        let (replicas, bucket) = (cluster.map.replication_factor(), &params.properties);
+        let replicas = cluster.map.replication_factor();
+        let bucket = &params.properties;
         let smaller = |read: Quorum, bucket_read, write: Quorum, bucket_write| match (
             read.resolve(replicas, bucket_read),
             write.resolve(replicas, bucket_write),
@@ -1069,7 +1077,8 @@ fn store_and_replicate(
     result: MutationResult,
     replies: Replies,
 ) -> usize {
-    let (ShardContext { cx, cluster, store }, partition) = (local, put.hashed_key.partition);
+    let ShardContext { cx, cluster, store } = local;
+    let partition = put.hashed_key.partition;
     let state = Arc::new(result.state);
     let stored = Bytes::from(state.encode());
     let is_patch = state.siblings().iter().any(|(dot, sibling)| *dot == result.dot && sibling.is_patch());
@@ -1077,7 +1086,9 @@ fn store_and_replicate(
     let sent = partial
         .or_else(|| result.delta.map(|delta| delta.encode()))
         .map_or_else(|| stored.clone(), Bytes::from);
-    let (id, dot, bytes) = (put.id(), result.dot, sent.len());
+    let id = put.id();
+    let dot = result.dot;
+    let bytes = sent.len();
     let write = PreparedWrite {
         dot,
         writer_context: result.context,
@@ -1114,7 +1125,8 @@ fn send_write(cx: &mut StepContext, cluster: &ClusterState, put: &Entry<PendingP
     let ttl = put.remaining_us(cx);
     let header = request_header(cluster, put.hashed_key.partition);
     let position = put.fsm.position_of(to).unwrap_or_default();
-    let (key, object) = (put.hashed_key.key.clone(), prepared.object_for(to));
+    let key = put.hashed_key.key.clone();
+    let object = prepared.object_for(to);
     let write = Write { header, key, position, durability, dot: prepared.dot, object };
     cx.send(to, put.id(), ttl, PeerMessage::Write(write));
 }
@@ -1131,7 +1143,8 @@ fn to_ack(from: NodeId, zone: u16, requested: DurabilityLevel, header: ReplyHead
 
 /// Restarts a put's quorum with the current owners, discarding earlier acknowledgments.
 fn reset_quorum(local: &mut ShardContext<'_>, put: &mut PendingPut) {
-    let (map, partition) = (&local.cluster.map, put.hashed_key.partition);
+    let map = &local.cluster.map;
+    let partition = put.hashed_key.partition;
     put.fsm.restart(&map.write_sets(partition, put.params.quorum));
     if put.params.durability.own == DurabilityLevel::Synced
         && !map.is_in_all_sets(partition, local.cx.local_id())

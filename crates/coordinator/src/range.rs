@@ -83,10 +83,8 @@ impl PendingRange {
         owners: u8,
     ) -> Result<(), GetError> {
         replica_rows.truncate(if planted!(RangeFromOneOwner) { 1 } else { usize::MAX });
-        let (key_range, owner_count) = (
-            &self.query.key_range,
-            replica_rows.iter().filter(|(_, is_eligible_owner)| *is_eligible_owner).count(),
-        );
+        let key_range = &self.query.key_range;
+        let owner_count = replica_rows.iter().filter(|(_, is_eligible_owner)| *is_eligible_owner).count();
         debug_assert!(owners > 0, "at least one owner must respond: fallbacks cannot detect missing keys");
         self.through = replica_rows
             .iter()
@@ -103,10 +101,9 @@ impl PendingRange {
             local.cluster.properties(&self.query.prefix).is_none_or(|properties| properties.allow_mult);
         for replicas in replicas.chunk_by(|one, other| one.0 == other.0) {
             // A key that is missing on a fallback is not a divergence.
-            let (key, is_everywhere) = (
-                replicas[0].0,
-                replicas.iter().filter(|(.., is_eligible_owner)| *is_eligible_owner).count() == owner_count,
-            );
+            let key = replicas[0].0;
+            let is_everywhere =
+                replicas.iter().filter(|(.., is_eligible_owner)| *is_eligible_owner).count() == owner_count;
             let object =
                 agreed_object(replicas.iter().map(|(_, stored, _)| *stored)).filter(|_| is_everywhere);
             let result = object
@@ -176,8 +173,10 @@ impl Coordinator {
         local.cx.stats.range_queries_coordinated += 1;
         // A session context applies to a single key.
         query.options.session.clear();
-        let (deadline, prefix) = (local.cx.deadline_after(query.options.timeout_ms), query.prefix.clone());
-        let (items, rows) = (Vec::new(), VecDeque::new());
+        let deadline = local.cx.deadline_after(query.options.timeout_ms);
+        let prefix = query.prefix.clone();
+        let items = Vec::new();
+        let rows = VecDeque::new();
         let page = PendingRange { request_id, query, items, bytes: 0, rounds: 0, rows, through: None };
         let id = self.ranges.insert(local.cx, deadline, self.memory.acquire(0), page).id();
         self.read_for_range(local, GetRequester::Range(id), prefix);
@@ -214,12 +213,14 @@ impl Coordinator {
                 .into_iter()
                 .for_each(|key| self.read_for_range(local, GetRequester::Item(id), key));
         }
-        let (through, prefix) = (page.through.take(), page.query.prefix.clone());
+        let through = page.through.take();
+        let prefix = page.query.prefix.clone();
         page.rounds += 1;
         if through.is_none() || page.rounds == MAX_ROUNDS {
             return self.complete_range(local, id, Ok(through));
         }
-        (page.query.key_range.after, page.memory) = (through, self.memory.acquire(page.bytes));
+        page.query.key_range.after = through;
+        page.memory = self.memory.acquire(page.bytes);
         self.read_for_range(local, GetRequester::Range(id), prefix);
     }
 

@@ -174,7 +174,9 @@ impl ReadRouter {
         owners: impl Iterator<Item = NodeId>,
     ) -> bool {
         let ShardContext { cx, cluster, store } = local;
-        let (now, local_id, mut needs_repair) = (cx.now.monotonic, cx.local_id(), false);
+        let now = cx.now.monotonic;
+        let local_id = cx.local_id();
+        let mut needs_repair = false;
         let zone = |node: NodeId| cluster.map.layout().member(node).map(|member| &member.zone);
         let local_zone = zone(local_id);
         self.candidates.clear();
@@ -228,7 +230,8 @@ impl ReadRouter {
         reads_all: bool,
         deadline: Instant,
     ) -> ReadRoute {
-        let (now, local_id) = (local.cx.now.monotonic, local.cx.local_id());
+        let now = local.cx.now.monotonic;
+        let local_id = local.cx.local_id();
         let needs_repair = self.rank(local, partition, get.participants().filter(|node| get.is_owner(*node)));
         if !(self.count_get() || reads_all || needs_repair) {
             get.query_quorum_of(self.candidates.iter().map(|candidate| candidate.node));
@@ -255,7 +258,8 @@ impl ReadRouter {
         get: &CheckedGet,
         quorum: &ReplicaSet,
     ) -> Option<(Option<NodeId>, Hedge)> {
-        let (now, local_id) = (local.cx.now.monotonic, local.cx.local_id());
+        let now = local.cx.now.monotonic;
+        let local_id = local.cx.local_id();
         if self.penalty > MAX_PENALTY {
             self.penalty -= 1;
             return None;
@@ -282,7 +286,8 @@ impl ReadRouter {
         // The get may have to wait for an earlier request to the peer. That matters only if replies are slow.
         let latency = peer.and_then(|peer| self.nodes.get(&peer.node)?.latency).map_or(0, |(mean, _)| mean);
         let delay = own.hedge_delay.max(peer.map_or(0, |peer| peer.hedge_delay + latency));
-        let (peer, mut hedge) = (peer.map(|peer| peer.node), Hedge::new(now, delay, get.deadline));
+        let peer = peer.map(|peer| peer.node);
+        let mut hedge = Hedge::new(now, delay, get.deadline);
         if self.candidates.len() <= usize::from(quorum.required) {
             // A new start would only ask the same owners again.
             hedge.forced_at = get.deadline;
@@ -319,7 +324,8 @@ impl ReadRouter {
     ) {
         if get.pending_since_start().any(|node| node == from) {
             let observed = self.nodes.entry(from).or_default();
-            (observed.is_avoided, observed.replied_at) = (!counts, now);
+            observed.is_avoided = !counts;
+            observed.replied_at = now;
             // A rejection is fast, but says nothing about the time that a read takes.
             if counts {
                 observed.record_latency(route.hedge.started_at, now);
@@ -352,7 +358,8 @@ impl ReadRouter {
         hedge: Hedge,
         pending: impl Iterator<Item = NodeId>,
     ) -> bool {
-        let (now, mut next) = (cx.now.monotonic, hedge.due_at);
+        let now = cx.now.monotonic;
+        let mut next = hedge.due_at;
         if now >= hedge.due_at {
             let mut is_forced = now >= hedge.forced_at;
             for node in pending {
@@ -381,8 +388,8 @@ impl ReadRouter {
     /// Sends the gets of `node`'s keys to all owners for a while, because it may have missed writes.
     pub(crate) fn on_stale_replica(&mut self, cx: &StepContext, node: NodeId) {
         let observed = self.nodes.entry(node).or_default();
-        (observed.repair_until, observed.fastest_us) =
-            (cx.deadline_after(cx.limits.read_repair_window_ms), None);
+        observed.repair_until = cx.deadline_after(cx.limits.read_repair_window_ms);
+        observed.fastest_us = None;
     }
 }
 

@@ -69,7 +69,8 @@ impl<'a> Ranking<'a> {
         key: &Key,
         scope: CoordinatorScope,
     ) -> Self {
-        let (layout, local_id) = (local.cluster.map.layout(), local.cx.local_id());
+        let layout = local.cluster.map.layout();
+        let local_id = local.cx.local_id();
         let entry = || layout.member(NodeId(origin)).or_else(|| layout.member(local_id));
         Self {
             is_routed: scope != CoordinatorScope::Any,
@@ -205,11 +206,12 @@ pub(crate) fn preferred_owners(cluster: &ClusterState, local_id: NodeId, hashed_
 /// The result is an estimate from one sample per partition or routing group, whichever are more numerous.
 #[must_use]
 pub fn coordinator_shares(cluster: &ClusterState, local_id: NodeId) -> BTreeMap<NodeId, f64> {
-    let (layout, mut shares) = (cluster.map.layout(), BTreeMap::new());
+    let layout = cluster.map.layout();
+    let mut shares = BTreeMap::new();
     let depth = layout.depth().max(RoutingGroup::BITS);
     for sample in (0..1 << depth).map(|prefix| PartitionId { prefix, depth }) {
-        let (partition, group) =
-            (sample.ancestor(depth - layout.depth()), RoutingGroup::of_partition(sample));
+        let partition = sample.ancestor(depth - layout.depth());
+        let group = RoutingGroup::of_partition(sample);
         let ranking = Ranking::of_group(cluster, local_id, partition, group);
         if let Some(owner) = ranking.first(&[]).filter(|owner| !ranking.is_unavailable(*owner)) {
             *shares.entry(owner).or_default() += 1.0 / f64::from(1_u32 << depth);

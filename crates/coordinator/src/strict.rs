@@ -332,7 +332,8 @@ impl Coordinator {
     /// Advances an operation on a strict key with `event`.
     pub(crate) fn on_proposal(&mut self, local: &mut ShardContext<'_>, id: RequestId, event: ProposalEvent) {
         let Some(proposal) = self.proposals.running.get_mut(id) else { return };
-        let (partition, local_id) = (proposal.hashed_key.partition, local.cx.local_id());
+        let partition = proposal.hashed_key.partition;
+        let local_id = local.cx.local_id();
         if let Err(failure) = check_can_propose(local, partition) {
             return self.fail_proposal(
                 local,
@@ -343,7 +344,8 @@ impl Coordinator {
         let has_read = match event {
             ProposalEvent::Started => {
                 abandon_write(local.cx, &mut self.proposals.writing, proposal);
-                (proposal.ballot, proposal.is_preempted) = (own_ballot(local, partition), false);
+                proposal.ballot = own_ballot(local, partition);
+                proposal.is_preempted = false;
                 if !proposal.can_skip_read(local) || self.script_locks.is_locked(&proposal.put.key) {
                     return self.send_requests(local, id, Stage::Reading, None);
                 }
@@ -399,7 +401,8 @@ impl Coordinator {
             Ok(Decision::Read) => self.send_requests(local, id, Stage::Reading, None),
             Ok(Decision::Retry) => self.preempt(local.cx, id),
             Ok(Decision::RunScripts(write)) => {
-                let (mutation, deadline) = (proposal.put.mutation.clone(), proposal.deadline());
+                let mutation = proposal.put.mutation.clone();
+                let deadline = proposal.deadline();
                 let started = self.script_locks.run_scripts(
                     local,
                     id,
@@ -424,7 +427,8 @@ impl Coordinator {
             }
             Ok(Decision::Write(rank, stored, answer)) => {
                 self.proposals.writing.insert((proposal.put.key.clone(), rank), Vec::new());
-                let (put_id, bytes) = (proposal.put_id, stored.len());
+                let put_id = proposal.put_id;
+                let bytes = stored.len();
                 self.send_requests(local, id, Stage::Writing(rank, answer), Some(stored));
                 if let Some(put_id) = put_id {
                     self.put_queues.record_write(put_id, bytes);
@@ -496,14 +500,17 @@ impl Coordinator {
             return debug_panic!("the operation has ended");
         };
         let ShardContext { cx, cluster, .. } = local;
-        let (id, partition) = (proposal.id(), proposal.hashed_key.partition);
+        let id = proposal.id();
+        let partition = proposal.hashed_key.partition;
         debug_assert_eq!(matches!(stage, Stage::Writing(..)), write.is_some());
-        (proposal.stage, proposal.is_preempted) = (stage, false);
+        proposal.stage = stage;
+        proposal.is_preempted = false;
         proposal.accepted.clear();
         proposal.failed.clear();
         proposal.memory =
             self.memory.acquire(proposal.put.mutation.size() + write.as_ref().map_or(0, Bytes::len));
-        let (header, key) = (request_header(cluster, partition), proposal.put.key.clone());
+        let header = request_header(cluster, partition);
+        let key = proposal.put.key.clone();
         let request = StrictRequest { header, key, ballot: proposal.ballot, write };
         let ttl_us = proposal.remaining_us(cx).max(1);
         for owner in cluster.map.all_owners(partition) {
@@ -569,7 +576,8 @@ impl Coordinator {
         cx.stats.strict_conflicts += 1;
         let retry_at = cx.now.monotonic + cx.random() % proposal.backoff_us;
         cx.timers.set(retry_at.min(proposal.deadline()), Timer::Strict(id));
-        (proposal.is_preempted, proposal.backoff_us) = (true, MAX_BACKOFF_US.min(2 * proposal.backoff_us));
+        proposal.is_preempted = true;
+        proposal.backoff_us = MAX_BACKOFF_US.min(2 * proposal.backoff_us);
     }
 
     /// Fails an operation at its deadline, or retries it after a conflict or the failure of the write that it awaited.
@@ -719,8 +727,8 @@ impl Coordinator {
         while self.proposals.running_rewrites < limit
             && let Some(key) = self.proposals.waiting_rewrites.pop()
         {
-            let (hashed_key, put) =
-                (local.cluster.map.hash_key(key.clone()), read_as_put(key, PutOptions::default()));
+            let hashed_key = local.cluster.map.hash_key(key.clone());
+            let put = read_as_put(key, PutOptions::default());
             if can_rewrite(local, hashed_key.partition)
                 && self.check_can_coordinate(local, &hashed_key, &put).is_ok()
             {

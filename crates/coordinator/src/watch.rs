@@ -301,7 +301,8 @@ impl Group {
 
         let etag = ClientWatch::etag_of(response);
         let max_responses = (local.cx.limits.in_flight_bytes / RESPONSE_MEMORY_DIVISOR / bytes.max(1)).max(1);
-        let (mut ended, mut is_urgent) = (Vec::new(), is_woken || self.error.is_some());
+        let mut ended = Vec::new();
+        let mut is_urgent = is_woken || self.error.is_some();
         for (id, watch) in self.watches.iter_mut().filter(|(_, watch)| watch.earlier_reads < self.reads) {
             watch.has_read |= self.error.is_none();
             let may_wait = (is_overload && watch.has_read) || watch.request.is_unchanged(response, &etag);
@@ -371,9 +372,11 @@ impl Coordinator {
             let request = &watch.request;
             let timeout_ms = request.options.timeout_ms.saturating_sub(group.spent_ms).min(MAX_READ_MS);
             let options = GetOptions { timeout_ms, ..request.options.clone() };
-            let (key, key_range) = (request.key.clone(), request.key_range.clone());
+            let key = request.key.clone();
+            let key_range = request.key_range.clone();
             let now = local.cx.now.monotonic;
-            (group.read_at, group.not_before) = (now, now + MIN_INTERVAL_US);
+            group.read_at = now;
+            group.not_before = now + MIN_INTERVAL_US;
             group.stage = Stage::Reading { is_woken: false };
             group.reads += 1;
             register(local, group.hash);
@@ -512,7 +515,8 @@ fn result_bytes(response: &Response) -> u64 {
 
 /// Asks the owners of `hash` to report its next change, and one fallback for each owner that is not alive.
 fn register(local: &mut ShardContext<'_>, hash: KeyHash) {
-    let (cluster, local_id) = (local.cluster, local.cx.local_id());
+    let cluster = local.cluster;
+    let local_id = local.cx.local_id();
     let partition = cluster.map.layout().partition_of(hash);
     let is_alive = |node: &NodeId| *node == local_id || cluster.peers.state(*node) == MemberState::Alive;
     let missing = cluster.map.all_owners(partition).filter(|owner| !is_alive(owner)).count();

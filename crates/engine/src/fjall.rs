@@ -261,7 +261,8 @@ impl Engine for FjallEngine {
             let mut levels =
                 version.iter_levels().skip(1).filter_map(|level| Some(level.size()).filter(|size| *size > 0));
             // A compaction rewrites either all rows of the first two levels, or some rows of deeper levels.
-            let (first, deeper) = (version.l0().size() + levels.next().unwrap_or(0), levels.sum::<u64>());
+            let first = version.l0().size() + levels.next().unwrap_or(0);
+            let deeper = levels.sum::<u64>();
             Ok(Usage {
                 bytes: first + deeper,
                 table_bytes: version.iter_tables().map(|table| table.metadata.file_size).max().unwrap_or(0),
@@ -349,7 +350,8 @@ impl Engine for FjallEngine {
 
 /// Deletes a table that a compaction has replaced. If a reader still uses it, that reader deletes it.
 fn delete_table(table: Table) {
-    let (file, directory) = (private_options().open(&*table.path), table.path.with_file_name(""));
+    let file = private_options().open(&*table.path);
+    let directory = table.path.with_file_name("");
     drop(table);
     // After an error, closing the file frees the rest.
     let _ = file.and_then(|file| free_gradually(&directory, &file));
@@ -362,7 +364,8 @@ fn ingest(rows: &Keyspace, ops: &[EngineOp]) -> fjall::Result<()> {
             io::Error::new(io::ErrorKind::StorageFull, "too many tables wait for a compaction").into()
         );
     }
-    let (mut pacer, mut run) = (Pacer::new(rows, None), rows.start_ingestion()?);
+    let mut pacer = Pacer::new(rows, None);
+    let mut run = rows.start_ingestion()?;
     for op in ops.chunk_by(|one, other| one.key() == other.key()).filter_map(<[_]>::last) {
         match op {
             EngineOp::Put(key, value) => {
@@ -499,8 +502,8 @@ mod tests {
     fn failed_copy_of_table_list_is_reported_and_retried() {
         let directory = tempfile::tempdir().expect("a directory");
         let database = directory.path().join("engine");
-        let (engine, tree) =
-            (FjallEngine::open(&database, SIZES).expect("an engine"), database.join(ROWS_TREE));
+        let engine = FjallEngine::open(&database, SIZES).expect("an engine");
+        let tree = database.join(ROWS_TREE);
         put(&engine, "first");
         fs::remove_file(tree.join("list-copy")).expect("a copy");
         fs::create_dir(tree.join("list-copy")).expect("an obstacle");

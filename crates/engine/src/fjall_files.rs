@@ -104,8 +104,8 @@ impl TableList {
     pub(super) fn remove_unlisted_tables(&self) -> io::Result<()> {
         // The last run may have ended before this list was durable.
         sync_directory(&self.tree)?;
-        let (directory, listed) =
-            (self.tree.join("tables"), BTreeSet::from_iter(self.tables().map(|table| table.id)));
+        let directory = self.tree.join("tables");
+        let listed = BTreeSet::from_iter(self.tables().map(|table| table.id));
         fs::create_dir_all(&directory)?;
         for entry in fs::read_dir(directory)? {
             let entry = entry?;
@@ -121,7 +121,8 @@ impl TableList {
         let (mut current, archive) = encoded
             .split_at_checked(Self::CURRENT_BYTES)
             .ok_or_else(|| corrupt(tree, "the table list is too short"))?;
-        let (number, checksum) = (current.get_u64_le(), current.get_u128_le());
+        let number = current.get_u64_le();
+        let checksum = current.get_u128_le();
         if xxh3_128(archive) != checksum {
             return Err(corrupt(tree, "the table list is corrupt"));
         }
@@ -174,8 +175,8 @@ impl TableList {
             archive.start(name)?;
             archive.write_all(&content)?;
         }
-        let (number, archive) =
-            (self.number + 1, archive.into_inner().map_err(io::Error::other)?.into_inner());
+        let number = self.number + 1;
+        let archive = archive.into_inner().map_err(io::Error::other)?.into_inner();
         let encoded = [&number.to_le_bytes()[..], &xxh3_128(&archive).to_le_bytes(), &[0], &archive].concat();
         Self::decode(&self.tree, encoded)?.write()
     }
@@ -183,7 +184,8 @@ impl TableList {
 
 fn decode_levels(mut rest: &[u8]) -> Result<Vec<Vec<Vec<ListedTable>>>, TryGetError> {
     let table = |rest: &mut &[u8]| {
-        let (id, _checksum_type) = (rest.try_get_u64_le()?, rest.try_get_u8()?);
+        let id = rest.try_get_u64_le()?;
+        let _checksum_type = rest.try_get_u8()?;
         Ok(ListedTable { id, checksum: rest.try_get_u128_le()?, base_seqno: rest.try_get_u64_le()? })
     };
     let run = |rest: &mut &[u8]| (0..rest.try_get_u32_le()?).map(|_| table(rest)).collect();
@@ -206,7 +208,8 @@ pub(super) fn check_trailer(table: &Path) -> io::Result<()> {
     file.read_exact_at(&mut tail, start)?;
     let is_intact = tail.split_last_chunk::<TRAILER_BYTES>().is_some_and(|(before, trailer)| {
         let mut trailer = &trailer[6..];
-        let (checksum, offset) = (trailer.get_u128_le(), trailer.get_u64_le());
+        let checksum = trailer.get_u128_le();
+        let offset = trailer.get_u64_le();
         offset.checked_sub(start).and_then(|at| before.get(at as usize..)).map(xxh3_128) == Some(checksum)
     });
     if is_intact { Ok(()) } else { Err(corrupt(table, "the table's trailer is corrupt")) }

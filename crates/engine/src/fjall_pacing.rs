@@ -89,7 +89,8 @@ impl Pacer {
     fn sync_grown_tables(&mut self) -> io::Result<u64> {
         let mut total = 0;
         for id in self.first_id..self.ids.get() {
-            let (path, synced) = (table_path(&self.tree, id), self.synced_bytes.entry(id).or_default());
+            let path = table_path(&self.tree, id);
+            let synced = self.synced_bytes.entry(id).or_default();
             let bytes = fs::metadata(&path).map_or(0, |metadata| metadata.len());
             // The table may belong to another job. Linux reports a write error to every open descriptor, so that job's
             // own sync still fails. Other systems may report it only once.

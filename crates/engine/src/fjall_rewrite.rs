@@ -54,8 +54,10 @@ pub(super) fn drop_garbage(
     if queue.is_empty() {
         queue.extend(tables.iter().map(Table::id));
     }
-    let (mut replacements, mut pacer) = (Replacements::new(), Pacer::new(rows, Some(supervisor)));
-    let (mut room, mut read_bytes) = (supervisor(0).bytes, 0);
+    let mut replacements = Replacements::new();
+    let mut pacer = Pacer::new(rows, Some(supervisor));
+    let mut room = supervisor(0).bytes;
+    let mut read_bytes = 0;
     for _ in 0..MAX_TABLES_PER_STEP {
         if read_bytes >= FULL_TABLES_PER_STEP * full_table_bytes {
             break;
@@ -122,7 +124,8 @@ pub(super) fn merge_runs(
     let mut sequences =
         (1..=*TABLES_PER_MERGE.end()).rev().flat_map(|length| runs.windows(length)).map(<[_]>::concat);
     let Some(tables) = sequences.find(fits) else { return Ok(Replacements::new()) };
-    let (mut pacer, mut previous) = (Pacer::new(rows, Some(supervisor)), None);
+    let mut pacer = Pacer::new(rows, Some(supervisor));
+    let mut previous = None;
     let mut merged = new_table(rows.path(), table_ids(rows).next(), CompressionType::None)?;
     let scan = |table: &Table| {
         let id = table.id();
@@ -143,8 +146,8 @@ pub(super) fn merge_runs(
 
 /// Returns `true` if the tables that [`merge_runs`] has read still form adjacent runs. A write may regroup the runs.
 pub(super) fn are_adjacent_runs(rows: &Keyspace, merged: &Replacements) -> bool {
-    let (version, is_merged) =
-        (rows.tree.current_version(), |table: &Table| merged.contains_key(&table.id()));
+    let version = rows.tree.current_version();
+    let is_merged = |table: &Table| merged.contains_key(&table.id());
     let runs = version.l0().iter().skip_while(|run| !run.iter().any(is_merged));
     runs.take_while(|run| run.iter().all(is_merged)).map(|run| run.len()).sum::<usize>() == merged.len()
 }
@@ -157,7 +160,9 @@ struct NeededRows {
 }
 
 fn needed_rows(table: &Table, newer: &[&Table], older: &[&Table]) -> lsm_tree::Result<NeededRows> {
-    let (mut is_needed, mut needed_bytes, mut all_bytes) = (Vec::new(), 0, 0);
+    let mut is_needed = Vec::new();
+    let mut needed_bytes = 0;
+    let mut all_bytes = 0;
     let mut previous = None;
     for row in table.scan()? {
         let row = row?;
@@ -287,7 +292,8 @@ impl TableRepair {
 
 /// Replaces the tree that names the other one. It is the same in every database.
 fn recreate_names(database: &Path) -> io::Result<()> {
-    let (empty, names) = (database.join("empty"), database.join(NAMES_TREE));
+    let empty = database.join("empty");
+    let names = database.join(NAMES_TREE);
     remove_directory(&empty)?;
     drop(
         FjallEngine::open(&empty, EngineSizes { cache_bytes: 0, table_bytes: 0, write_bytes: 0 })
@@ -309,7 +315,8 @@ pub fn verify_tables(database: &Path) -> Result<(), EngineError> {
     let read_list =
         || TableList::read(&database.join(ROWS_TREE)).or_else(|_| TableList::read(&database.join(ROWS_TREE)));
     catch_panic("verify its tables", || {
-        let (corrupt, list) = (corrupt_tables(&read_list()?)?, read_list()?);
+        let corrupt = corrupt_tables(&read_list()?)?;
+        let list = read_list()?;
         match list.tables().find(|table| corrupt.iter().any(|corrupt| corrupt.checksum == table.checksum)) {
             Some(table) => Err(fjall_files::corrupt(&list.path_of(table.id), "the table is corrupt").into()),
             None => Ok(()),
@@ -372,7 +379,8 @@ fn paced_checksum(path: &Path, stop: &AtomicBool, mut sleep: impl FnMut(Duration
 
 /// Returns the checksum of a file, and calls `on_read` with the size of each read.
 fn file_checksum(file: File, mut on_read: impl FnMut(usize) -> io::Result<()>) -> io::Result<u128> {
-    let (mut file, mut hasher) = (BufReader::with_capacity(1 << 20, file), Xxh3::new());
+    let mut file = BufReader::with_capacity(1 << 20, file);
+    let mut hasher = Xxh3::new();
     while !file.fill_buf()?.is_empty() {
         hasher.update(file.buffer());
         on_read(file.buffer().len())?;
@@ -399,7 +407,8 @@ fn salvage(
         None => unless_corrupt(scan(CompressionType::Lz4))?
             .map_or(CompressionType::None, |_| CompressionType::Lz4),
     };
-    let (mut copy, mut last) = (new_table(&list.tree, id, compression)?, None::<Slice>);
+    let mut copy = new_table(&list.tree, id, compression)?;
+    let mut last = None::<Slice>;
     for row in unless_corrupt(scan(compression))?.into_iter().flatten() {
         // The first intact block that holds no rows is part of the index, which is not compressed.
         if let Err(LsmError::InvalidTag(("BlockType", INDEX_BLOCK)) | LsmError::Decompress(_)) = row
@@ -445,8 +454,8 @@ fn salvage(
 
 fn open_table(path: &Path, listed: ListedTable) -> lsm_tree::Result<Table> {
     fjall_files::check_trailer(path)?;
-    let (checksum, cache) =
-        (Checksum::from_raw(listed.checksum), Arc::new(Cache::with_capacity_bytes(1 << 20)));
+    let checksum = Checksum::from_raw(listed.checksum);
+    let cache = Arc::new(Cache::with_capacity_bytes(1 << 20));
     Table::recover(path.to_owned(), checksum, listed.base_seqno, 0, cache, None, false, false)
 }
 

@@ -52,7 +52,8 @@ impl Gossip {
     /// On the first run, pass the initial records, including the member's own.
     #[must_use]
     pub fn new(config: Config, records: Vec<MemberRecord>, mut rng: StdRng) -> Self {
-        let (mut table, mut stats) = (MemberTable::new(), Stats::default());
+        let mut table = MemberTable::new();
+        let mut stats = Stats::default();
         for record in &records {
             stats.rejected += u64::from(!table.can_accept(record));
             table.merge(record);
@@ -235,7 +236,9 @@ impl Gossip {
                 self.send(from, response, out);
             }
             Message::Digest { buckets, first, last, records } => {
-                let (table, budget, rng) = (&self.table, &self.budget, &mut self.rng);
+                let table = &self.table;
+                let budget = &self.budget;
+                let rng = &mut self.rng;
                 let response =
                     sync::on_digest(table, budget, Selection { buckets, first, last }, &records, rng);
                 self.send(from, response, out);

@@ -174,7 +174,8 @@ impl GossipHandle {
     ///
     /// Returns [`UnknownMemberError`] if no member has this name.
     pub async fn remove(&self, name: &str) -> Result<(), UnknownMemberError> {
-        let (mut events, mut lookups) = (Vec::new(), JoinSet::new());
+        let mut events = Vec::new();
+        let mut lookups = JoinSet::new();
         self.shared.lock().remove(self.shared.now(), name, &mut events)?;
         self.shared.handle_events(events, &mut lookups).await;
         lookups.join_all().await;
@@ -194,7 +195,8 @@ impl Shared {
     /// Runs the background event loop of a gossip member. Errors are ignored, because lost and
     /// unauthenticated datagrams are harmless.
     async fn run(self: Arc<Self>) {
-        let (mut buffer, mut lookups) = (vec![0; 1 << 16], JoinSet::new());
+        let mut buffer = vec![0; 1 << 16];
+        let mut lookups = JoinSet::new();
         loop {
             let wait = Duration::from_micros(self.lock().next_timer().saturating_sub(self.now()));
             let received = tokio::time::timeout(wait, self.socket.recv(&mut buffer)).await;

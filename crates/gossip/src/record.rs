@@ -91,7 +91,8 @@ impl MemberRecord {
         // order makes all members choose the same metadata.
         let is_later = other.metadata > self.metadata;
         let is_changed = is_later || (joined, removed) != (self.joined, self.removed);
-        (self.joined, self.removed) = (joined, removed);
+        self.joined = joined;
+        self.removed = removed;
         if is_later {
             self.metadata = other.metadata.clone();
             self.detach();

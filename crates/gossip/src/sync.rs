@@ -95,7 +95,8 @@ pub(crate) fn on_buckets(
         return None;
     }
     let start = rng.random_range(0..BUCKET_COUNT);
-    let (mut buckets, mut records) = (0, Vec::new());
+    let mut buckets = 0;
+    let mut records = Vec::new();
     let max_records = budget.available_bytes().saturating_sub(MESSAGE_OVERHEAD_BYTES) / 16;
     let differing = (0..BUCKET_COUNT).filter(|&index| theirs[index] != table.buckets()[index]);
     let differing = differing.fold(0, |buckets, index| buckets | 1 << index);

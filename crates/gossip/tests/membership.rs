@@ -88,7 +88,9 @@ fn seed_with_unreachable_advertised_address_is_not_alive() {
 
 #[test]
 fn max_length_name_and_metadata_propagate() {
-    let (mut net, name, metadata) = (Net::default(), "n".repeat(255), "d".repeat(750));
+    let mut net = Net::default();
+    let name = "n".repeat(255);
+    let metadata = "d".repeat(750);
     assert!(Membership::new(&format!("{name}n"), "a:1", 1, SECRET).is_err());
     net.start(&name, "a:1", &[]);
     net.start("two", "b:1", &["a:1"]);

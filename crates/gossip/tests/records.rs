@@ -154,7 +154,8 @@ fn responses_never_exceed_rate_limit() {
     let wants: Vec<_> = (1..=2_000).map(NodeId).collect();
     for _ in 0..50 {
         deliver(&mut gossip, Message::Records { records: vec![], wants: wants.clone() });
-        let (first, last) = (NodeId(0), NodeId(u64::MAX));
+        let first = NodeId(0);
+        let last = NodeId(u64::MAX);
         deliver(&mut gossip, Message::Digest { buckets: u64::MAX, first, last, records: vec![] });
         deliver(&mut gossip, Message::Buckets(vec![0; 64]));
     }

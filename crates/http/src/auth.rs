@@ -55,7 +55,9 @@ pub(crate) async fn check(
             (login.as_ref().map(|login| Arc::clone(&login.name)), Some(Credential::from(login)))
         }),
     };
-    let (method, path, peer) = (&parts.method, parts.uri.path(), context.peer);
+    let method = &parts.method;
+    let path = parts.uri.path();
+    let peer = context.peer;
     let (user, credential) = match allowed {
         Ok(allowed) => allowed,
         Err(auth_error) => return Err(deny(context, parts, auth_error).await),
@@ -94,7 +96,9 @@ pub(crate) async fn check_read(
 
 /// Records a denied request in the audit log, and returns its error after a delay.
 async fn deny(context: &RequestContext, parts: &Parts, auth_error: AuthError) -> HttpError {
-    let (method, path, peer) = (&parts.method, parts.uri.path(), context.peer);
+    let method = &parts.method;
+    let path = parts.uri.path();
+    let peer = context.peer;
     tracing::warn!(target: AUDIT_TARGET, %peer, %method, path = redact_path(path), "audit: denied: {auth_error}");
     tokio::time::sleep(AUTH_FAILURE_DELAY).await;
     auth_error.into()
@@ -131,10 +135,8 @@ fn authorize(
     permission: Permission<'_>,
 ) -> Result<Option<Arc<Login>>, AuthError> {
     let is_proxied = PROXY_HEADERS.iter().any(|name| headers.contains_key(name));
-    let (digest, is_local) = (
-        secret(headers).map(|secret| hash_secret(&secret)),
-        context.is_local && !is_proxied || context.is_insecure,
-    );
+    let digest = secret(headers).map(|secret| hash_secret(&secret));
+    let is_local = context.is_local && !is_proxied || context.is_insecure;
     match context.handle.shared.users() {
         Some(users) => users.authorize(digest, permission, is_local).map(Option::<&_>::cloned),
         None => Err(AuthError::UsersUnknown),

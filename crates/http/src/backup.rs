@@ -80,7 +80,8 @@ fn hex_param(uri: &Uri, wanted: &str) -> Result<Option<u64>, HttpError> {
 /// Clients also send the partition count that they expect, because the partitions may have been split since
 /// they read it.
 fn partition(uri: &Uri) -> Result<PartitionId, HttpError> {
-    let (prefix, partition_count) = (hex_param(uri, "partition")?, hex_param(uri, "partition_count")?);
+    let prefix = hex_param(uri, "partition")?;
+    let partition_count = hex_param(uri, "partition_count")?;
     let partition_count = partition_count
         .filter(|partition_count| partition_count.is_power_of_two() && *partition_count <= 1 << MAX_DEPTH);
     let found = prefix.zip(partition_count).filter(|(prefix, partition_count)| prefix < partition_count);
@@ -140,7 +141,8 @@ pub(crate) async fn start(handle: &Handle, parts: &Parts) -> Result<Response, Ht
 
 /// Handles a backup's HTTP request for the digests of the leaves of a partition's Merkle tree.
 pub(crate) async fn leaves(handle: &Handle, parts: &Parts) -> Result<Response, HttpError> {
-    let (timeout, sources) = (Params::parse(&parts.uri)?.get.timeout_ms, sources(&parts.uri)?);
+    let timeout = Params::parse(&parts.uri)?.get.timeout_ms;
+    let sources = sources(&parts.uri)?;
     let found = export::leaves(handle, partition(&parts.uri)?, sources, timeout).await?;
     let digest = |RangeDigest { count, sum }| LeafDigest { count, sum };
     let leaves = found.leaves.into_iter().map(|(index, agreed)| Leaf { index, digest: agreed.map(digest) });
@@ -153,9 +155,12 @@ pub(crate) async fn leaves(handle: &Handle, parts: &Parts) -> Result<Response, H
 pub(crate) async fn rows(handle: &Handle, parts: &Parts) -> Result<Response, HttpError> {
     let Params { get: read_options, after, .. } = Params::parse(&parts.uri)?;
     let after = after.map(|after| Key::from_bytes(after.into())).transpose()?;
-    let (first, last) = (hex_param(&parts.uri, "first")?, hex_param(&parts.uri, "last")?);
-    let (partition, sources) = (partition(&parts.uri)?, sources(&parts.uri)?);
-    let (after, read_options) = (&after, &read_options);
+    let first = hex_param(&parts.uri, "first")?;
+    let last = hex_param(&parts.uri, "last")?;
+    let partition = partition(&parts.uri)?;
+    let sources = sources(&parts.uri)?;
+    let after = &after;
+    let read_options = &read_options;
     let read = || async move {
         let range = (first, after.clone(), last);
         let mut exported = export::export_rows(handle, partition, range, sources, read_options).await?;

@@ -105,7 +105,9 @@ async fn read(
     size_hint: usize,
     prefix: Vec<u8>,
 ) -> Result<(Bytes, Reservation), HttpError> {
-    let (start, mut bytes, mut permit) = (prefix.len(), prefix, memory::reservation(handle));
+    let start = prefix.len();
+    let mut bytes = prefix;
+    let mut permit = memory::reservation(handle);
     let read = async {
         // Reserve the full declared length up front, in case the client sends the body slowly.
         permit.resize(size_hint).await?;

@@ -24,7 +24,8 @@ pub(crate) struct HttpError {
 
 impl HttpError {
     pub(crate) fn new(status: StatusCode, code: &str, message: impl Into<String>) -> Self {
-        let (code, message) = (code.to_owned(), message.into());
+        let code = code.to_owned();
+        let message = message.into();
         Self { status, code, message, detail: Box::default(), headers: Vec::new() }
     }
 
@@ -202,7 +203,8 @@ impl From<RequestError> for HttpError {
 impl From<GetError> for HttpError {
     #[warn(clippy::wildcard_enum_match_arm)]
     fn from(error: GetError) -> Self {
-        let (code, message) = (error.code(), error.to_string());
+        let code = error.code();
+        let message = error.to_string();
         match error {
             GetError::InvalidRange
             | GetError::InvalidQuorum(_)
@@ -229,7 +231,8 @@ impl From<GetError> for HttpError {
 impl From<PutError> for HttpError {
     #[warn(clippy::wildcard_enum_match_arm)]
     fn from(error: PutError) -> Self {
-        let (code, message) = (error.code(), error.to_string());
+        let code = error.code();
+        let message = error.to_string();
         let unavailable = || Self::new(StatusCode::SERVICE_UNAVAILABLE, code, message.clone());
         match error {
             PutError::InvalidQuorum(_)

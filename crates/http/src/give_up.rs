@@ -76,7 +76,8 @@ impl OpenRequest {
     /// Records that the headers of `request` have arrived on the connection of `activity`.
     pub(crate) fn begin<B>(&self, request: &Request<B>, activity: &Activity) {
         activity.set_has_started(false);
-        let (method, wants_text) = (request.method().clone(), error::wants_text(request.headers()));
+        let method = request.method().clone();
+        let wants_text = error::wants_text(request.headers());
         *self.lock() = Some(Unanswered { method, wants_text });
     }
 
@@ -111,7 +112,9 @@ impl Unanswered {
         origin::add_security_headers(&mut parts.headers);
         // The body is already in memory.
         let body = body.collect().await.map(Collected::to_bytes).unwrap_or_default();
-        let (status, date, length) = (parts.status, httpdate::fmt_http_date(SystemTime::now()), body.len());
+        let status = parts.status;
+        let date = httpdate::fmt_http_date(SystemTime::now());
+        let length = body.len();
         let mut out =
             format!("HTTP/1.1 {status}\r\ndate: {date}\r\ncontent-length: {length}\r\n").into_bytes();
         for (name, value) in &parts.headers {
@@ -153,7 +156,8 @@ mod tests {
         let connections = Connections::new(1, Arc::default(), Arc::default());
         let permit = connections.admit(Ipv4Addr::LOCALHOST.into(), Interface::Http);
         let (mut client, server) = tokio::io::duplex(buffer_bytes);
-        let (mut stream, open) = (SharedStream::new(Box::new(server)), OpenRequest::default());
+        let mut stream = SharedStream::new(Box::new(server));
+        let open = OpenRequest::default();
         // An earlier request must not count.
         permit.activity().set_has_started(true);
         open.begin(&Request::builder().method(method).body(()).expect("a request"), permit.activity());

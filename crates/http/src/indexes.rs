@@ -91,7 +91,8 @@ async fn change(
     parts: &Parts,
     change: PropertiesChange,
 ) -> Result<(), HttpError> {
-    let (scope, timeout_ms) = (Scope::index(&index_name(path)?), Params::parse(&parts.uri)?.put.timeout_ms);
+    let scope = Scope::index(&index_name(path)?);
+    let timeout_ms = Params::parse(&parts.uri)?.put.timeout_ms;
     let deadline = Instant::now() + Duration::from_millis(timeout_ms.into());
     loop {
         let request =
@@ -194,8 +195,8 @@ pub(crate) async fn query(handle: &Handle, path: &IndexPath, parts: &Parts) -> R
     let query = parse_query(index_name(path)?, &parts.uri)?;
     let read = || async {
         let page = requests::index_page(handle, query.clone()).await?;
-        let (items, next) =
-            (page.items.iter().map(render_item).collect(), page.next.as_deref().map(encode_cursor));
+        let items = page.items.iter().map(render_item).collect();
+        let next = page.next.as_deref().map(encode_cursor);
         Ok::<_, HttpError>(admin::json_line(&QueryResponse { items, next }).into_boxed_str().into_string())
     };
     let (body, permit) = memory::read_reserved(handle, read, String::len).await?;

@@ -43,8 +43,8 @@ impl<'a> Item<'a> {
 impl<'a> ValueJson<'a> {
     fn from_content(content: &'a Content) -> Self {
         if let Some(collection) = Collection::from_content(content) {
-            let (value, content_type) =
-                (Some(serde_json::json!(collection).to_string().into()), "application/json".into());
+            let value = Some(serde_json::json!(collection).to_string().into());
+            let content_type = "application/json".into();
             return Self { value, value_base64: None, content_type, content_encoding: None };
         }
         let header = |name: &str| content.header(name.as_bytes()).map(String::from_utf8_lossy);

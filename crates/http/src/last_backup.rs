@@ -21,7 +21,8 @@ const RECORD_TIMEOUT_MS: u32 = 1_000;
 pub(crate) async fn put(handle: &Handle, parts: &Parts, body: &mut Body) -> Result<Response, HttpError> {
     let LastBackup { started_at_ms } = parse(handle, parts, body).await?;
     let now_ms = handle.shared.clock.unix_time().as_millis() as u64;
-    let (scope, change) = (Scope::last_backup(), PropertiesChange::RecordBackup { started_at_ms, now_ms });
+    let scope = Scope::last_backup();
+    let change = PropertiesChange::RecordBackup { started_at_ms, now_ms };
     let request = ClientRequest::SetProperties { scope, change, timeout_ms: RECORD_TIMEOUT_MS };
     let Some(NodeResponse::SetProperties(result)) = handle.request(request).await else {
         return Err(HttpError::shutting_down(true));

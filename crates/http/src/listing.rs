@@ -103,7 +103,8 @@ pub(crate) async fn keys(
         Err(error) if is_paged => return Err(error),
         Err(_) => Source::all(handle, &bucket.bucket_type, Some(&bucket.bucket), params.get.timeout_ms)?,
     };
-    let (handle, mut writer) = (handle.clone(), ListingWriter::new(is_stream));
+    let handle = handle.clone();
+    let mut writer = ListingWriter::new(is_stream);
     // Read the first page before responding, so that an error can still set the status.
     let (mut chunk, mut next) = source.read_chunk(&handle, &params.prefix, &mut writer).await?;
     // One page is buffered in this channel, one is in the connection, and one is being read.
@@ -189,7 +190,8 @@ impl Source {
         writer: &mut ListingWriter,
     ) -> Result<(Bytes, Option<Self>), HttpError> {
         let read = || {
-            let (source, mut writer) = (self.clone(), *writer);
+            let source = self.clone();
+            let mut writer = *writer;
             async move {
                 let (mut keys, next) = source.read(handle).await?;
                 keys.retain(|key| key.key().starts_with(prefix));
@@ -360,7 +362,8 @@ pub(crate) async fn buckets(
     }
     let mut permit = memory::reservation(handle);
     let mut names = BTreeSet::<Vec<u8>>::new();
-    let (bucket_type, timeout_ms) = (bucket_type.to_owned(), params.get.timeout_ms);
+    let bucket_type = bucket_type.to_owned();
+    let timeout_ms = params.get.timeout_ms;
     let mut keys = ClientListKeys { bucket_type, bucket: None, after: None, limit: PAGE_ROWS, timeout_ms };
     loop {
         let page = requests::keys_page(handle, keys.clone()).await?;

@@ -79,7 +79,8 @@ pub(crate) async fn track_response(
     response: Response,
     bytes: usize,
 ) -> Result<Response, HttpError> {
-    let (length, mut reservation) = (response.body().size_hint().exact().unwrap_or(0), reservation(handle));
+    let length = response.body().size_hint().exact().unwrap_or(0);
+    let mut reservation = reservation(handle);
     if !reservation.try_resize(bytes.max(length as usize)) {
         handle.shared.rejections.record(Rejection::Memory, &handle.client_id);
         return Err(HttpError::busy("the node has no memory for the response; try again later".to_owned()));

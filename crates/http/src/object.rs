@@ -79,10 +79,11 @@ pub(crate) async fn get(
         ));
     }
     // A read that is repeated for lack of memory does not wait again.
-    let (wait_ms, known) = (AtomicU32::new(wait_ms), &precondition);
+    let wait_ms = AtomicU32::new(wait_ms);
+    let known = &precondition;
     let read = || {
-        let (get, wait_ms) =
-            (ClientGet::new(key.clone(), options.clone()), wait_ms.swap(0, Ordering::Relaxed));
+        let get = ClientGet::new(key.clone(), options.clone());
+        let wait_ms = wait_ms.swap(0, Ordering::Relaxed);
         async move {
             match wait_ms {
                 0 => requests::read(handle, get).await,

@@ -145,7 +145,8 @@ mod tests {
     #[test]
     fn cross_origin_requests_are_rejected() {
         let checker = origin_check(true, "", "");
-        let (host, json) = (("host", "127.0.0.1:8098"), ("content-type", "application/json"));
+        let host = ("host", "127.0.0.1:8098");
+        let json = ("content-type", "application/json");
         let commit = |headers: &[_]| rejection(&checker, "POST", "/admin/plan/commit", headers);
         assert_eq!(commit(&[host, json]), "");
         assert_eq!(commit(&[host, ("origin", "http://127.0.0.1:8098"), json]), "");

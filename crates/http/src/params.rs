@@ -198,7 +198,10 @@ mod tests {
             "r=1&w=all&dw=one&pw=2&timeout=70&returnbody=true&touch=true&sloppy=false&vtag=a%20b&w_zones=2&r_zones=3&x=y",
         );
         let params = params.expect("valid");
-        let (w, pw, dw, sloppy) = (Quorum::All, Quorum::Count(2), Quorum::One, Some(false));
+        let w = Quorum::All;
+        let pw = Quorum::Count(2);
+        let dw = Quorum::One;
+        let sloppy = Some(false);
         let put = PutOptions {
             return_body: true,
             zones: 2,

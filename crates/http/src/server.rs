@@ -60,7 +60,8 @@ pub async fn serve(
     stop: impl Future<Output = ()> + Send + 'static,
 ) {
     let graceful = GracefulShutdown::new();
-    let (stop_waiting, abort) = (watch::Sender::new(()), watch::Sender::new(()));
+    let stop_waiting = watch::Sender::new(());
+    let abort = watch::Sender::new(());
     context.interrupts.stop = Some(stop_waiting.subscribe());
     tokio::pin!(stop);
     tokio::select! {
@@ -146,8 +147,10 @@ async fn serve_connection(
     };
     let Some(stream) = opened.map(|opened| SharedStream::new(opened.stream)) else { return };
     context.interrupts.stream = Some(stream.clone());
-    let (activity, open_request) = (Arc::clone(permit.activity()), Arc::new(OpenRequest::default()));
-    let (task_stream, task_request) = (stream.clone(), Arc::clone(&open_request));
+    let activity = Arc::clone(permit.activity());
+    let open_request = Arc::new(OpenRequest::default());
+    let task_stream = stream.clone();
+    let task_request = Arc::clone(&open_request);
     // Use a separate task, so that eviction is not polled for each request. Dropping the set aborts the task.
     let mut task = JoinSet::from_iter([turns::client_task(async move {
         let serve =
@@ -180,7 +183,8 @@ fn connection(
     open_request: Arc<OpenRequest>,
     keep_alive: bool,
 ) -> impl GracefulConnection<Error = hyper::Error> {
-    let (read_activity, write_activity) = (Arc::clone(&activity), Arc::clone(&activity));
+    let read_activity = Arc::clone(&activity);
+    let write_activity = Arc::clone(&activity);
     let stream = InspectReader::new(stream, move |bytes: &[u8]| read_activity.record_io(bytes.len()));
     let stream = InspectWriter::new(stream, move |bytes: &[u8]| write_activity.record_io(bytes.len()));
     let mut stream = TimeoutStream::new(stream);
@@ -195,7 +199,8 @@ fn connection(
         .max_buf_size(READ_BUFFER_BYTES);
     let service = service_fn(move |request: hyper::Request<Incoming>| {
         open_request.begin(&request, &activity);
-        let (context, open_request) = (Arc::clone(&context), Arc::clone(&open_request));
+        let context = Arc::clone(&context);
+        let open_request = Arc::clone(&open_request);
         async move {
             let response = handle_request(&context, request.map(Body::new)).await;
             open_request.end();

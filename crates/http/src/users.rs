@@ -45,7 +45,8 @@ pub(crate) fn export(context: &RequestContext) -> Result<Response, HttpError> {
     let users = auth::users(context)?;
     let save = |(name, user): (&String, &User)| {
         let secret_hash = blake3::Hash::from_bytes(user.secret.hash).to_string();
-        let (Access { role, buckets }, expires_at) = (user.access.clone(), user.secret.expires_at);
+        let Access { role, buckets } = user.access.clone();
+        let expires_at = user.secret.expires_at;
         (name.clone(), PutUserRequest { role, secret_hash, buckets, expires_at, keep_old_until: None })
     };
     let saved: SavedUsers = users.all().iter().map(save).collect();
@@ -65,7 +66,8 @@ pub(crate) async fn put(
     let PutUserRequest { role, secret_hash, buckets, expires_at, keep_old_until } =
         serde_json::from_slice(&body).map_err(|error| bad(error.to_string()))?;
     let hash = blake3::Hash::from_hex(&secret_hash).map_err(|error| bad(format!("secret_hash: {error}")))?;
-    let (secret, keep_old_until) = (Secret { hash: hash.into(), expires_at }, keep_old_until.unwrap_or(0));
+    let secret = Secret { hash: hash.into(), expires_at };
+    let keep_old_until = keep_old_until.unwrap_or(0);
     if expires_at.max(keep_old_until) > limits::MAX_EXPIRY_MS / 1_000 {
         return Err(bad(
             "expires_at, keep_old_until: must not be later than the end of the year 9999".to_owned()
@@ -79,7 +81,9 @@ pub(crate) async fn put(
         return Err(HttpError::new(StatusCode::CONFLICT, "secret-in-use", message));
     }
     let user = User { access: Access { role, buckets }, secret, old_secret: None };
-    let (by, role, buckets) = (&handle.client_id, role.name(), &user.access.buckets);
+    let by = &handle.client_id;
+    let role = role.name();
+    let buckets = &user.access.buckets;
     tracing::info!(target: AUDIT_TARGET, user = %by, name, role, ?buckets, expires_at, keep_old_until, "audit: new account or secret requested");
     change(
         handle,

@@ -95,7 +95,8 @@ mod tests {
             idle.push(TcpStream::connect(address).await?);
         }
         for (path, status) in [("/livez", "200"), ("/readyz", "503")] {
-            let (mut probe, mut response) = (TcpStream::connect(address).await?, String::new());
+            let mut probe = TcpStream::connect(address).await?;
+            let mut response = String::new();
             probe.write_all(format!("GET {path} HTTP/1.1\r\nhost: localhost\r\n\r\n").as_bytes()).await?;
             probe.read_to_string(&mut response).await?;
             assert!(response.starts_with(&format!("HTTP/1.1 {status}")), "{response}");

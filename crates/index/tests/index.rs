@@ -31,7 +31,8 @@ fn key(index: &Index, name: &str) -> Key {
 }
 
 fn version(actor: u64, body: &[u8], expires_at_ms: Option<u64>) -> Object {
-    let (timestamp, content) = (Timestamp(actor), Some(Content::from_body(body)));
+    let timestamp = Timestamp(actor);
+    let content = Some(Content::from_body(body));
     let sibling = Sibling { timestamp, write_id: 0, expires_at_ms, content, origin: None, strict: None };
     Object::from_write(&Context::new(), Dot::new(Actor(actor), 1), sibling)
 }
@@ -339,7 +340,8 @@ fn concurrent_increments_have_row_only_once_merged() {
     let index = index("redis", &["a:number"]);
     let increment =
         |at: usize| run(&Object::new(), at, 1, false, Command::Increment { field: Some("a".into()), by: 1 });
-    let (mut one, other) = (increment(0), increment(1));
+    let mut one = increment(0);
+    let other = increment(1);
     assert_eq!(terms(&index, &rows(&index, "k", &one).rows), ["1"]);
     one.merge(&other);
     assert_eq!(terms(&index, &rows(&index, "k", &one).rows), ["2"]);

@@ -65,7 +65,8 @@ impl Header {
         }
         let mut rest = &checked[MAGIC.len()..];
         let length = rest.get_u32_le() as usize;
-        let (sequence, synced) = (rest.get_u64_le(), rest.get_u64_le());
+        let sequence = rest.get_u64_le();
+        let synced = rest.get_u64_le();
         Some(Self { length, sequence, synced, batch_checksum: checksums.get_u32_le() })
     }
 

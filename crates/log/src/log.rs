@@ -249,7 +249,8 @@ fn replay<S: Default, R>(
 
 /// Appends batches to the log and syncs them, and rotates the segment if it is full.
 fn write(writer: &mut LogWriter, batches: &[Batch]) -> Result<(), AppendError> {
-    let (mut frames, synced) = (Vec::new(), writer.last_sequence());
+    let mut frames = Vec::new();
+    let synced = writer.last_sequence();
     for (sequence, batch) in (synced + 1..).zip(batches) {
         encode_frame(&mut frames, &writer.store_id, sequence, synced, |out| {
             out.extend_from_slice(batch.bytes());

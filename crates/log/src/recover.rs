@@ -130,11 +130,14 @@ pub(crate) fn scan(
 ) -> Result<ScanResult, OpenError> {
     let numbers = list_segments(directory)?;
     let mut segments = VecDeque::new();
-    let (mut last, mut open_bytes, mut open_start) = (after, Bytes::new(), from);
+    let mut last = after;
+    let mut open_bytes = Bytes::new();
+    let mut open_start = from;
     let newest = numbers.last().copied();
     let needed = numbers.into_iter().filter(|&number| number >= from.segment);
     for (expected, number) in (from.segment..).zip(needed) {
-        let (path, is_newest) = (segment_path(directory, number), newest == Some(number));
+        let path = segment_path(directory, number);
+        let is_newest = newest == Some(number);
         if number != expected {
             return Err(OpenError::corrupt(segment_path(directory, expected), "a log segment is missing"));
         }
@@ -161,7 +164,8 @@ pub(crate) fn scan(
         };
         let read = SegmentReader { path: &path, store_id: &store_id, is_newest };
         let torn_bytes = read.replay(bytes.slice(header_bytes..), &mut last, &mut replay)?;
-        (open_bytes, open_start) = (bytes.slice(..bytes.len() - torn_bytes), start);
+        open_bytes = bytes.slice(..bytes.len() - torn_bytes);
+        open_start = start;
         segments.push_back(Segment { number, last, bytes: start.offset + open_bytes.len() as u64 });
     }
     if segments.is_empty() {
@@ -174,7 +178,8 @@ const INVALID_HEADER: &str = "the segment header is invalid or belongs to anothe
 
 /// Reads a segment from `offset` to its end.
 fn read_from(path: &Path, offset: u64) -> io::Result<Bytes> {
-    let (mut file, mut bytes) = (File::open(path)?, Vec::new());
+    let mut file = File::open(path)?;
+    let mut bytes = Vec::new();
     if file.metadata()?.len() < offset {
         // A crash cannot cause this, because a checkpoint syncs the log before it records the offset.
         return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "the log ends before the last checkpoint"));
@@ -342,7 +347,8 @@ impl SegmentReader<'_> {
             let mut after = rest.clone();
             match decode_frame(self.store_id, &mut after) {
                 Some(frame) if frame.sequence == *last + 1 => {
-                    (*last, rest) = (frame.sequence, after);
+                    *last = frame.sequence;
+                    rest = after;
                     replay(frame)?;
                 }
                 _ if self.is_newest && self.max_synced_sequence(&rest) <= *last => break,
@@ -362,7 +368,8 @@ impl SegmentReader<'_> {
     ///
     /// Headers have their own checksums, so the search does not need to read batches.
     fn max_synced_sequence(&self, rest: &[u8]) -> u64 {
-        let (mut highest, mut offset) = (0, 0);
+        let mut highest = 0;
+        let mut offset = 0;
         while let Some(remaining) = rest.get(offset..).filter(|remaining| !remaining.is_empty()) {
             match Header::decode(self.store_id, remaining) {
                 Some(header) => {

@@ -148,7 +148,8 @@ impl LogWriter {
         let truncated = self.file.as_ref().ok_or(AppendError::Poisoned)?.set_len(self.reserved);
         truncated.map_err(|error| self.poison("truncate", &error))?;
         self.sync()?;
-        let (number, last) = (self.end().segment + 1, self.last_sequence());
+        let number = self.end().segment + 1;
+        let last = self.last_sequence();
         let file = match create_segment(&self.directory, self.store_id, number, last) {
             Ok(file) => file,
             Err(error) if Fault::of(&error) == Fault::NoSpace => {
@@ -164,7 +165,8 @@ impl LogWriter {
         };
         let synced = file.sync_all().and_then(|()| sync_directory(&self.directory));
         synced.map_err(|error| self.poison("sync", &error))?;
-        (self.file, self.reserved) = (Some(file), HEADER_BYTES as u64);
+        self.file = Some(file);
+        self.reserved = HEADER_BYTES as u64;
         self.segments.push_back(Segment { number, last, bytes: HEADER_BYTES as u64 });
         Ok(())
     }

@@ -161,7 +161,8 @@ fn torn_tail_is_dropped_and_corruption_is_reported() {
 #[test]
 fn compaction_frees_space_and_survives_crash_at_any_point() {
     let directory = tempfile::tempdir().expect("create temporary directory");
-    let (path, backup_dir) = (directory.path().join("log"), directory.path());
+    let path = directory.path().join("log");
+    let backup_dir = directory.path();
     let open = || Log::open(&path, |sum: &mut u8, record| *sum += record[0]);
     let sum = || open().map(|log| log.read(|sum| *sum));
     let log = open().expect("open log");

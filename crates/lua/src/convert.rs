@@ -19,7 +19,8 @@ pub(crate) fn to_command(arguments: &MultiValue, run: &Run) -> Result<Result<Vec
     if arguments.is_empty() {
         return invalid("Please specify at least one argument for this redis lib call");
     }
-    let (mut words, mut size) = (Vec::with_capacity(arguments.len()), 0);
+    let mut words = Vec::with_capacity(arguments.len());
+    let mut size = 0;
     for argument in arguments {
         let word = match (argument, number::of(argument)) {
             (Value::String(string), _) => Bytes::copy_from_slice(&string.as_bytes()),

@@ -14,7 +14,8 @@ const MAX_INSPECTED_BYTES: usize = 8 << 10;
 #[must_use]
 pub fn uses_only_first_key(source: &[u8]) -> bool {
     let Some(tokens) = tokens(source) else { return false };
-    let (mut rest, mut alias) = (&tokens[..], None::<&[u8]>);
+    let mut rest = &tokens[..];
+    let mut alias = None::<&[u8]>;
     loop {
         rest = match rest {
             [] => return true,
@@ -49,7 +50,8 @@ fn tokens(source: &[u8]) -> Option<Vec<&[u8]>> {
     if source.len() > MAX_INSPECTED_BYTES {
         return None;
     }
-    let (mut lexer, mut tokens) = (Lexer::new(shebang::split(source).ok()?.1), Vec::new());
+    let mut lexer = Lexer::new(shebang::split(source).ok()?.1);
+    let mut tokens = Vec::new();
     loop {
         let token = lexer.next_token().ok()?;
         if matches!(token.kind, Kind::End) {

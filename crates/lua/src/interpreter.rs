@@ -140,7 +140,9 @@ impl State {
         script: &Invocation<'_>,
         host: &mut dyn Host,
     ) -> Result<Reply, Abort> {
-        let (lua, run, host) = (&self.lua, &*self.run, RefCell::new(host));
+        let lua = &self.lua;
+        let run = &*self.run;
+        let host = RefCell::new(host);
         let outcome = lua.scope(|scope| {
             let host_function = scope.create_function(|lua, (method, arguments): (u8, MultiValue)| {
                 call_host(lua, run, &host, script.limits.is_quick, method, &arguments)

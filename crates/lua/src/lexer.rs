@@ -131,7 +131,8 @@ impl<'a> Lexer<'a> {
     }
 
     fn quoted_string(&mut self, quote: u8) -> Result<Vec<u8>, SyntaxError> {
-        let (start, mut string) = (self.position, Vec::new());
+        let start = self.position;
+        let mut string = Vec::new();
         self.position += 1;
         loop {
             let so_far = &self.source[start..self.position];

@@ -148,7 +148,8 @@ impl Call<'_> {
 
     /// Returns the number of entries in a table and its largest key, or `None` unless all keys are positive integers.
     fn array_size(&self, table: &Table) -> Outcome<Option<(usize, usize)>> {
-        let (mut count, mut largest) = (0, 0);
+        let mut count = 0;
+        let mut largest = 0;
         for pair in table.pairs::<Value, Value>() {
             self.run.poll()?;
             let key = pair?.0.as_usize().filter(|&key| key > 0);

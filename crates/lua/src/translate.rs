@@ -94,7 +94,8 @@ struct Translator<'a> {
 impl Translator<'_> {
     fn block(&mut self) -> Parsed {
         self.enter()?;
-        let (operations_if_skipped, mut height) = (self.operations, 0);
+        let operations_if_skipped = self.operations;
+        let mut height = 0;
         while !self.is_block_end() {
             let is_last = self.token.is("return") || self.token.is("break");
             // Counts are not tracked along the jump of a `break`, so they must be zero there.
@@ -161,7 +162,10 @@ impl Translator<'_> {
     }
 
     fn if_statement(&mut self) -> Parsed {
-        let (line, mut height, mut branches, mut operations) = (self.token.line, 0, 0, 0);
+        let line = self.token.line;
+        let mut height = 0;
+        let mut branches = 0;
+        let mut operations = 0;
         while branches == 0 || self.token.is("elseif") {
             self.advance()?;
             height = height.max(self.expression()?);
@@ -234,16 +238,18 @@ impl Translator<'_> {
         }
         let is_variadic = has_parameter;
         self.expect(")")?;
-        let (start, arg_uses) = (self.output.len(), self.arg_uses);
-        let (operations, outer_uses_varargs) =
-            (mem::take(&mut self.operations), mem::take(&mut self.uses_varargs));
+        let start = self.output.len();
+        let arg_uses = self.arg_uses;
+        let operations = mem::take(&mut self.operations);
+        let outer_uses_varargs = mem::take(&mut self.uses_varargs);
         let height = self.block()?;
         if is_variadic && self.arg_uses > arg_uses {
             // Lua 5.1 always declares the variable, but fills it only in a function that does not use `...`.
             let value = if self.uses_varargs { "nil".to_owned() } else { format!("{PACK}(...)") };
             self.output.splice(start..start, format!(" local arg = {value};").into_bytes());
         }
-        (self.operations, self.uses_varargs) = (operations, outer_uses_varargs);
+        self.operations = operations;
+        self.uses_varargs = outer_uses_varargs;
         self.close("end", "function", line)?;
         self.above(height)
     }
@@ -274,13 +280,15 @@ impl Translator<'_> {
             self.simple_expression()?
         };
         while let Some((_, right_priority)) = self.priorities().filter(|&(priority, _)| priority > limit) {
-            let (is_concatenation, is_conditional) = (self.token.is(".."), self.is_any(&["and", "or"]));
+            let is_concatenation = self.token.is("..");
+            let is_conditional = self.is_any(&["and", "or"]);
             let is_power = self.token.is("^");
             if is_concatenation && left.form != Form::Text {
                 self.wrap(start, TEXT);
             }
             self.advance()?;
-            let (right_start, operations_if_skipped) = (self.output.len(), self.operations);
+            let right_start = self.output.len();
+            let operations_if_skipped = self.operations;
             let right = self.operators(right_priority)?;
             if is_conditional {
                 self.operations = self.operations.max(operations_if_skipped);
@@ -315,7 +323,8 @@ impl Translator<'_> {
     }
 
     fn simple_expression(&mut self) -> Parsed<Expression> {
-        let (start, line) = (self.output.len(), self.token.line);
+        let start = self.output.len();
+        let line = self.token.line;
         let form = if matches!(self.token.kind, Kind::String(_)) { Form::Text } else { Form::Other };
         let is_literal = matches!(self.token.kind, Kind::String(_) | Kind::Number(_));
         let height = if is_literal || self.is_any(&["nil", "true", "false"]) {
@@ -337,7 +346,8 @@ impl Translator<'_> {
 
     /// Reads a name or an expression in parentheses, followed by any number of fields and calls.
     fn suffixed_expression(&mut self) -> Parsed<Expression> {
-        let (start, line) = (self.output.len(), self.token.line);
+        let start = self.output.len();
+        let line = self.token.line;
         let mut expression = if matches!(self.token.kind, Kind::Name) {
             self.arg_uses += usize::from(self.token.text == b"arg");
             self.advance()?;
@@ -399,7 +409,8 @@ impl Translator<'_> {
     }
 
     fn table(&mut self) -> Parsed {
-        let (line, mut height) = (self.token.line, 0);
+        let line = self.token.line;
+        let mut height = 0;
         self.expect("{")?;
         while !self.token.is("}") {
             if self.token.is("[") {

@@ -62,8 +62,10 @@ struct Server {
 impl Server {
     fn run(&mut self, source: &str) -> Result<Reply, Abort> {
         self.host = FakeHost::default();
-        let (keys, arguments) = ([Bytes::from("k")], [Bytes::from("a"), Bytes::from("10")]);
-        let (source, version) = (source.as_bytes(), self.version);
+        let keys = [Bytes::from("k")];
+        let arguments = [Bytes::from("a"), Bytes::from("10")];
+        let source = source.as_bytes();
+        let version = self.version;
         let script = Invocation {
             source,
             keys: &keys,
@@ -110,7 +112,8 @@ fn replies_match_redis() {
         while let (Some(line), Some(expected)) = (lines.next(), lines.next()) {
             let resp3_source = line.strip_prefix("3 ");
             server.version = if resp3_source.is_some() { Version::Resp3 } else { Version::Resp2 };
-            let (source, mut encoded) = (resp3_source.unwrap_or(line).replace('¶', "\n"), Vec::new());
+            let source = resp3_source.unwrap_or(line).replace('¶', "\n");
+            let mut encoded = Vec::new();
             let reply = server.run(&source).unwrap_or_else(|abort| Reply::Error(format!("{abort:?}")));
             reply.encode(server.version, &mut encoded);
             let actual = String::from_utf8_lossy(&encoded).replace("\r\n", "|").replace('\n', "¶");
@@ -190,7 +193,8 @@ fn scripts_leave_nothing_behind() {
 fn a_seed_affects_only_its_own_script() {
     with_server(|server| {
         let seeded = "math.randomseed(7) return math.random(2 ^ 52)";
-        let (first, first_later) = (server.run(seeded), server.run("return math.random(2 ^ 52)"));
+        let first = server.run(seeded);
+        let first_later = server.run("return math.random(2 ^ 52)");
         assert!(matches!(first, Ok(Reply::Integer(_))), "{first:?}");
         assert_eq!(server.run(seeded), first);
         assert_ne!(server.run("return math.random(2 ^ 52)"), first_later);
@@ -246,7 +250,8 @@ fn conversions_to_lua_are_stopped() {
     // A conversion that did not poll the host would continue until it reached the memory limit.
     with_server(|server| {
         server.assert_abort("redis.call('keys')", Abort::Timeout);
-        let (arguments, version) = (many_words(), server.version);
+        let arguments = many_words();
+        let version = server.version;
         let script = Invocation {
             source: b"return 1",
             keys: &[],

@@ -123,7 +123,8 @@ impl TreeDiff {
     /// is malformed. The comparison can continue with a valid response.
     pub fn handle_response(&mut self, ours: &Tree, response: &DiffResponse) -> Result<Vec<u32>, DiffError> {
         let DiffResponse { request, sums } = response;
-        let (bits, level) = (request.bits, request.level);
+        let bits = request.bits;
+        let level = request.level;
         if bits != ours.bits() {
             return Err(DiffError::DepthMismatch { requester: ours.bits(), responder: bits });
         }
@@ -159,7 +160,9 @@ impl Tree {
     /// # Errors
     /// Returns [`DiffError`] if the request is from a tree of another depth, or is malformed.
     pub fn respond(&self, request: &DiffRequest) -> Result<DiffResponse, DiffError> {
-        let (bits, level, prefixes) = (request.bits, request.level, &request.prefixes);
+        let bits = request.bits;
+        let level = request.level;
+        let prefixes = &request.prefixes;
         if bits != self.bits() {
             return Err(DiffError::DepthMismatch { requester: bits, responder: self.bits() });
         }

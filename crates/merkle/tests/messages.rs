@@ -28,9 +28,12 @@ fn format_is_stable() {
 
 #[test]
 fn largest_messages_round_trip() {
-    let (ours, mut theirs) = (Tree::new(9), Tree::new(9));
+    let ours = Tree::new(9);
+    let mut theirs = Tree::new(9);
     (0..8_000_u32).for_each(|key| theirs.add(&key.to_le_bytes(), b"1"));
-    let (mut diff, mut leaves, mut largest) = (TreeDiff::new(&ours), 0, 0);
+    let mut diff = TreeDiff::new(&ours);
+    let mut leaves = 0;
+    let mut largest = 0;
     while let Some(request) = diff.next_request() {
         let request: DiffRequest = from_str(&to_string(request).expect("serialize")).expect("deserialize");
         largest = request.subtree_count().max(largest);

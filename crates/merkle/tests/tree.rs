@@ -48,7 +48,9 @@ proptest! {
 
 /// Returns the leaves in which two trees differ and the number of sums that were sent.
 fn diff_trees(ours: &Tree, theirs: &Tree) -> (BTreeSet<u32>, usize) {
-    let (mut diff, mut leaves, mut sums) = (TreeDiff::new(ours), BTreeSet::new(), 0);
+    let mut diff = TreeDiff::new(ours);
+    let mut leaves = BTreeSet::new();
+    let mut sums = 0;
     while let Some(request) = diff.next_request() {
         assert!(request.subtree_count() <= 256);
         sums += request.subtree_count();
@@ -102,7 +104,8 @@ fn emptied_tree_equals_new_tree() {
 
 #[test]
 fn trees_of_different_depths_are_rejected_by_both_sides() {
-    let (ours, theirs) = (Tree::new(12), Tree::new(10));
+    let ours = Tree::new(12);
+    let theirs = Tree::new(10);
     let mismatch = DiffError::DepthMismatch { requester: 12, responder: 10 };
     let mut diff = TreeDiff::new(&ours);
     assert_eq!(theirs.respond(diff.next_request().expect("first request")), Err(mismatch));
@@ -113,9 +116,11 @@ fn trees_of_different_depths_are_rejected_by_both_sides() {
 
 #[test]
 fn duplicate_response_is_rejected_and_changes_nothing() {
-    let (ours, mut theirs) = (Tree::new(12), Tree::new(12));
+    let ours = Tree::new(12);
+    let mut theirs = Tree::new(12);
     theirs.add(b"key", b"1");
-    let (mut diff, mut leaves) = (TreeDiff::new(&ours), Vec::new());
+    let mut diff = TreeDiff::new(&ours);
+    let mut leaves = Vec::new();
     while let Some(request) = diff.next_request() {
         let response = theirs.respond(request).expect("valid request");
         leaves.extend(diff.handle_response(&ours, &response).expect("valid response"));

@@ -48,8 +48,8 @@ pub(crate) struct Copier<'a> {
 impl<'a> Copier<'a> {
     /// Creates the copier of the thread with the number `thread`, which determines the nodes that it uses.
     pub(crate) fn new(migration: &'a Migration<'a>, thread: usize) -> Self {
-        let (source, destination) =
-            (Connection::new(migration.source, thread), Connection::new(migration.destination, thread));
+        let source = Connection::new(migration.source, thread);
+        let destination = Connection::new(migration.destination, thread);
         Self { migration, source, destination }
     }
 
@@ -59,7 +59,8 @@ impl<'a> Copier<'a> {
         let check =
             |name: &Vec<u8>| name_obstacle(database, name).filter(|_| is_limited).map(Outcome::Skipped);
         let mut batch = Batch { database, names, outcomes: names.iter().map(check).collect() };
-        let (mut backoff, mut finished) = (Backoff::default(), 0);
+        let mut backoff = Backoff::default();
+        let mut finished = 0;
         while let Err(failure) = self.attempt(&mut batch) {
             let count = batch.outcomes.iter().flatten().count();
             if std::mem::replace(&mut finished, count) < count {
@@ -104,7 +105,8 @@ impl<'a> Copier<'a> {
             let name = &batch.names[at];
             pipeline.cmd("TYPE").arg(name).cmd("MEMORY").arg("USAGE").arg(name);
         }
-        let (replies, mut keys) = (self.source.send(batch.database, &pipeline)?, Vec::new());
+        let replies = self.source.send(batch.database, &pipeline)?;
+        let mut keys = Vec::new();
         for (at, replies) in unfinished.into_iter().zip(replies.chunks(2)) {
             let Value::SimpleString(name) = &replies[0] else {
                 return Err(self.source.unexpected(&replies[0]));
@@ -135,7 +137,8 @@ impl<'a> Copier<'a> {
             pipeline.cmd(key.kind.length_command()).arg(&batch.names[key.at]);
         }
         let replies = self.source.send(batch.database, &pipeline)?;
-        let (mut pipeline, mut collections) = (Pipeline::new(), Vec::new());
+        let mut pipeline = Pipeline::new();
+        let mut collections = Vec::new();
         for (key, reply) in keys.iter_mut().zip(&replies) {
             let length = size(reply).ok_or_else(|| self.source.unexpected(reply))?;
             let bytes = key.kind.min_bytes(length);
@@ -167,12 +170,14 @@ impl<'a> Copier<'a> {
         batch: &mut Batch<'_>,
         keys: &[Candidate],
     ) -> Result<Vec<(usize, Contents)>, Failure> {
-        let (source, destination) = (self.source.server, self.destination.server);
+        let source = self.source.server;
+        let destination = self.destination.server;
         let mut pipeline = Pipeline::new();
         let ranges = append_each(&mut pipeline, keys, |key, pipeline| {
             key.kind.read(&batch.names[key.at], source.has_absolute_expiry, pipeline);
         });
-        let (mut replies, mut values) = (self.source.send(batch.database, &pipeline)?, Vec::new());
+        let mut replies = self.source.send(batch.database, &pipeline)?;
+        let mut values = Vec::new();
         for (key, range) in keys.iter().zip(ranges) {
             if let Some(error) = first_error(&replies[range.clone()]) {
                 return Err(self.source.fail(error));
@@ -223,13 +228,14 @@ impl<'a> Copier<'a> {
             }
             return Ok(());
         }
-        let (mut pipeline, has_absolute_expiry) =
-            (Pipeline::new(), self.destination.server.has_absolute_expiry);
+        let mut pipeline = Pipeline::new();
+        let has_absolute_expiry = self.destination.server.has_absolute_expiry;
         let ranges = append_each(&mut pipeline, values, |(at, contents), pipeline| {
             contents.write(&batch.names[*at], has_absolute_expiry, pipeline);
         });
         self.migration.may_have_written.store(true, Ordering::Relaxed);
-        let (replies, mut failed) = (self.destination.send(batch.database, &pipeline)?, None);
+        let replies = self.destination.send(batch.database, &pipeline)?;
+        let mut failed = None;
         for ((at, contents), range) in values.iter().zip(ranges) {
             match first_error(&replies[range]) {
                 None => batch.outcomes[*at] = Some(Outcome::Copied(contents.kind)),

@@ -106,7 +106,8 @@ impl Contents {
     pub(crate) fn parse(kind: Kind, reply: Value, clock_offset_ms: i64) -> Option<Self> {
         let Value::Array(replies) = reply else { return None };
         let mut replies = replies.into_iter();
-        let (mut items, expiry) = (strings(replies.next()?)?, integer(&replies.next()?)?);
+        let mut items = strings(replies.next()?)?;
+        let expiry = integer(&replies.next()?)?;
         let origin = replies.next().map_or(Some(0), |time| time_ms(&time))?;
         // Redis 6 can expire a key between two commands of a transaction.
         if expiry == -2 {
@@ -119,7 +120,8 @@ impl Contents {
 
     /// Returns the reason that Gramme cannot store these contents, if there is one.
     pub(crate) fn obstacle(&self, limits: SizeLimits) -> Option<String> {
-        let (count, all) = (self.items.len(), self.items.iter().map(Vec::len));
+        let count = self.items.len();
+        let all = self.items.iter().map(Vec::len);
         let bytes = match self.kind {
             Kind::String => all.sum(),
             Kind::Hash => all.sum::<usize>() + self.kind.min_bytes(count / 2),
@@ -133,7 +135,8 @@ impl Contents {
             return Some(reason);
         }
         let arguments: usize = self.items.iter().map(|item| item.len() + ARGUMENT_OVERHEAD_BYTES).sum();
-        let (memory, limit) = (arguments + TRANSACTION_OVERHEAD_BYTES, limits.request_bytes);
+        let memory = arguments + TRANSACTION_OVERHEAD_BYTES;
+        let limit = limits.request_bytes;
         if memory > limit {
             return Some(format!(
                 "writing it needs {memory} bytes of memory, but a node allows {limit} for one command"

@@ -84,9 +84,10 @@ impl Summary {
 impl fmt::Display for Summary {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { skipped, copied: [strings, hashes, sets, sorted_sets], vanished, .. } = *self;
-        let (total, seconds) = (self.copied.iter().sum::<u64>(), self.elapsed.as_secs_f64());
-        let (verb, rate) =
-            (if self.is_dry_run { "would copy" } else { "copied" }, total as f64 / seconds.max(0.001));
+        let total = self.copied.iter().sum::<u64>();
+        let seconds = self.elapsed.as_secs_f64();
+        let verb = if self.is_dry_run { "would copy" } else { "copied" };
+        let rate = total as f64 / seconds.max(0.001);
         writeln!(
             f,
             "{verb} {total} keys: {strings} strings, {hashes} hashes, {sets} sets, {sorted_sets} sorted sets"
@@ -156,7 +157,8 @@ impl<'a> Migration<'a> {
         if source.run_id.is_some() && source.run_id == destination.run_id {
             return Err(exit_error(USAGE, "the source and the destination are the same server"));
         }
-        let (of_source, of_destination) = (source.observe()?, destination.observe()?);
+        let of_source = source.observe()?;
+        let of_destination = destination.observe()?;
         let mut selected = of_source.states().next().map(State::databases).unwrap_or_default();
         selected.retain(|database| databases.is_empty() || databases.contains(&database.number));
         let source_role = match options.server_checks {
@@ -177,8 +179,8 @@ impl<'a> Migration<'a> {
             .into_iter()
             .filter_map(|(server, before, role)| server.doubt_since(before, role))
             .collect();
-        let (found, permanent) =
-            (summary.found(), selected.iter().map(|database| database.permanent_keys).sum::<u64>());
+        let found = summary.found();
+        let permanent = selected.iter().map(|database| database.permanent_keys).sum::<u64>();
         if source_role == Role::Source && found < permanent {
             summary.doubts.push(format!(
                 "{}: it had {permanent} keys without an expiry time, but listed only {found}; check that nothing deletes \
@@ -200,7 +202,8 @@ impl<'a> Migration<'a> {
             let (report_tx, report_rx) = sync_channel(THREADS);
             let batch_rx = Arc::new(Mutex::new(batch_rx));
             for thread in 0..THREADS {
-                let (batches, reports) = (Arc::clone(&batch_rx), report_tx.clone());
+                let batches = Arc::clone(&batch_rx);
+                let reports = report_tx.clone();
                 scope.spawn(move || self.copy_batches(thread, &batches, &reports));
             }
             drop(batch_rx);

@@ -250,7 +250,8 @@ impl Observation {
 
 /// Returns the offset between two clocks, or 0 if the measurements do not show that it exceeds the tolerance.
 fn clock_offset(source: (i64, i64), destination: (i64, i64)) -> i64 {
-    let (lowest, highest) = (destination.0 - source.1, destination.1 - source.0);
+    let lowest = destination.0 - source.1;
+    let highest = destination.1 - source.0;
     if lowest > CLOCK_TOLERANCE_MS || highest < -CLOCK_TOLERANCE_MS { lowest.midpoint(highest) } else { 0 }
 }
 

@@ -55,7 +55,8 @@ impl Float {
         let sum = Some((self.0 + other.0).value).filter(|sum| sum.is_finite())?;
         let bits = sum.to_bits();
         // The number is `significand` times 2 to the power of `exponent`.
-        let (significand, exponent) = (bits as u64, ((bits >> 64) & 0x7fff) as i32 - 16_383 - 63);
+        let significand = bits as u64;
+        let exponent = ((bits >> 64) & 0x7fff) as i32 - 16_383 - 63;
         let digits = match u32::try_from(exponent) {
             Ok(exponent) => integer_digits(significand, exponent),
             Err(_) => fraction_digits(significand, exponent.unsigned_abs()),
@@ -69,10 +70,12 @@ fn integer_digits(significand: u64, mut exponent: u32) -> String {
     const BASE: u128 = 10u128.pow(18);
     let mut limbs = vec![u128::from(significand) % BASE, u128::from(significand) / BASE];
     while exponent > 0 {
-        let (shift, mut carry) = (exponent.min(59), 0);
+        let shift = exponent.min(59);
+        let mut carry = 0;
         for limb in &mut limbs {
             let shifted = (*limb << shift) + carry;
-            (*limb, carry) = (shifted % BASE, shifted / BASE);
+            *limb = shifted % BASE;
+            carry = shifted / BASE;
         }
         limbs.extend((carry > 0).then_some(carry));
         exponent -= shift;
@@ -88,7 +91,8 @@ fn integer_digits(significand: u64, mut exponent: u32) -> String {
 fn fraction_digits(significand: u64, shift: u32) -> String {
     const SCALE: u128 = 10u128.pow(PLACES as u32);
     // The product has at most 121 bits, so any larger shift also gives 0.
-    let (scaled, shift) = (u128::from(significand) * SCALE, shift.min(127));
+    let scaled = u128::from(significand) * SCALE;
+    let shift = shift.min(127);
     let rounded = (scaled + (1 << (shift - 1)) - 1 + ((scaled >> shift) & 1)) >> shift;
     let digits = format!("{}.{:0PLACES$}", rounded / SCALE, rounded % SCALE);
     digits.trim_end_matches('0').trim_end_matches('.').to_owned()

@@ -17,7 +17,8 @@ fn read(bytes: Bytes) {
     if let Ok(object) = Object::decode(&bytes) {
         assert_eq!(object.encode(), bytes);
         // The format can hold versions that every merge removes.
-        let (mut merged, mut expected) = (object.clone(), object.clone());
+        let mut merged = object.clone();
+        let mut expected = object.clone();
         expected.drop_obsolete_touches();
         expected.keep_highest_rank();
         merged.merge(&object);

@@ -140,7 +140,8 @@ impl HyperLogLog {
         for register in &self.registers {
             histogram[usize::from(*register)] += 1;
         }
-        let (histogram, size) = (histogram.map(f64::from), REGISTERS as f64);
+        let histogram = histogram.map(f64::from);
+        let size = REGISTERS as f64;
         let saturated = size * tau((size - histogram[RANK_BITS + 1]) / size);
         let nonzero = histogram[1..=RANK_BITS].iter().rfold(saturated, |sum, count| (sum + count) * 0.5);
         let alpha = std::f64::consts::LOG2_E / 2.0;
@@ -157,7 +158,8 @@ fn header(encoding: u8) -> Vec<u8> {
 }
 
 fn decode_runs(mut input: &[u8]) -> Option<Vec<u8>> {
-    let (mut registers, mut end) = (vec![0_u8; REGISTERS], 0_usize);
+    let mut registers = vec![0_u8; REGISTERS];
+    let mut end = 0_usize;
     while let Some(&first) = input.split_off_first() {
         let (value, stored_length) = match first >> 6 {
             0 => (0, u16::from(first)),
@@ -176,14 +178,16 @@ fn sigma(mut x: f64) -> f64 {
     if x == 1.0 {
         return f64::INFINITY;
     }
-    let (mut sum, mut weight) = (x, 1.0);
+    let mut sum = x;
+    let mut weight = 1.0;
     loop {
         x *= x;
         let next = sum + x * weight;
         if next == sum {
             return sum;
         }
-        (sum, weight) = (next, weight * 2.0);
+        sum = next;
+        weight = weight * 2.0;
     }
 }
 
@@ -192,14 +196,16 @@ fn tau(mut x: f64) -> f64 {
     if x == 0.0 {
         return 0.0;
     }
-    let (mut sum, mut weight) = (1.0 - x, 0.5);
+    let mut sum = 1.0 - x;
+    let mut weight = 0.5;
     loop {
         x = x.sqrt();
         let next = sum - (1.0 - x) * (1.0 - x) * weight;
         if next == sum {
             return sum / 3.0;
         }
-        (sum, weight) = (next, weight * 0.5);
+        sum = next;
+        weight = weight * 0.5;
     }
 }
 

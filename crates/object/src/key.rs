@@ -70,7 +70,8 @@ impl Key {
     /// # Errors
     /// Returns a [`KeyError`] that identifies the invalid part.
     pub fn new(bucket_type: &str, bucket: impl AsRef<[u8]>, key: impl AsRef<[u8]>) -> Result<Self, KeyError> {
-        let (bucket, key) = (bucket.as_ref(), key.as_ref());
+        let bucket = bucket.as_ref();
+        let key = key.as_ref();
         validate_parts(bucket_type.as_bytes(), bucket, key)?;
         let mut encoded = Vec::with_capacity(3 + bucket_type.len() + bucket.len() + key.len());
         // Both lengths were checked to fit.

@@ -449,7 +449,8 @@ impl Object {
                 && sibling.needs_no_tombstone()
                 && sibling.expires_at_ms.is_some_and(|earlier| earlier <= expires)
         };
-        let (has_only_context, siblings) = (self.versions().is_empty() && !self.is_empty(), self.siblings());
+        let has_only_context = self.versions().is_empty() && !self.is_empty();
+        let siblings = self.siblings();
         !has_only_context && self.context().includes(read) && siblings.iter().all(expires_in_time)
     }
 

@@ -65,7 +65,8 @@ impl Object {
         };
         let mut omitted = self.siblings().iter().filter(is_omitted).peekable();
         omitted.peek()?;
-        let (mut object, mut missing) = (self.clone(), Vec::new());
+        let mut object = self.clone();
+        let mut missing = Vec::new();
         for (dot, sibling) in omitted {
             let placeholder = Sibling { content: Some(Content::from_body(b"")), ..sibling.clone() };
             object.versions_mut().replace(*dot, placeholder);

@@ -241,7 +241,8 @@ mod tests {
 
     #[test]
     fn expired_version_changes_etag() {
-        let (before, after) = (siblings_at(4_999), siblings_at(5_000));
+        let before = siblings_at(4_999);
+        let after = siblings_at(5_000);
         let if_none_match = Some(vec![ETag::Strong(object_etag(&before))]);
         let precondition = Precondition { if_none_match, ..Precondition::default() };
         assert!(precondition.is_not_modified(&before, &object_etag(&before)));

@@ -114,7 +114,8 @@ impl ScoreSum {
     #[must_use]
     #[inline]
     pub(crate) fn plus(self, other: Self) -> Self {
-        let (high, low) = (Self::of(self.rounded, other.rounded), Self::of(self.error, other.error));
+        let high = Self::of(self.rounded, other.rounded);
+        let low = Self::of(self.error, other.error);
         let sum = Self::of(high.rounded, high.error + low.rounded);
         Self::of(sum.rounded, sum.error + low.error)
     }

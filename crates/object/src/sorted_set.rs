@@ -163,7 +163,8 @@ impl SortedSet {
     /// Returns the number of members that precede a member, and its score. Takes O(n) time.
     #[must_use]
     pub fn rank(&self, name: &[u8]) -> Option<(usize, Score)> {
-        let (state, score) = (self.0.as_ref()?, self.score(name)?);
+        let state = self.0.as_ref()?;
+        let score = self.score(name)?;
         let precedes =
             |entry: &&[u8]| state.score(entry).cmp(&score).then_with(|| entry_name(entry).cmp(name)).is_lt();
         Some(((0..state.len()).filter_map(|index| state.entry(index)).filter(precedes).count(), score))
@@ -223,13 +224,15 @@ impl SortedSet {
         offset: usize,
         limit: usize,
     ) -> Vec<Position> {
-        let (len, needed) = (self.len(), offset.saturating_add(limit).min(self.len()));
+        let len = self.len();
+        let needed = offset.saturating_add(limit).min(self.len());
         if offset >= needed {
             return Vec::new();
         }
         let order =
             |one: &Position, other: &Position| if is_reversed { other.cmp(one) } else { one.cmp(other) };
-        let (mut best, mut cutoff) = (Vec::new(), None::<Position>);
+        let mut best = Vec::new();
+        let mut cutoff = None::<Position>;
         for step in 0..len {
             // Scores often grow with names, and the scan is fastest if it finds the best members first.
             let index = if is_reversed { len - 1 - step } else { step };
@@ -280,16 +283,20 @@ mod tests {
             assert_eq!(set.rank(name), Some((rank, *score)));
         }
         for _ in 0..500 {
-            let (is_reversed, offset, limit) =
-                (rng.random_bool(0.5), rng.random_range(0..20_usize), rng.random_range(0..60_usize));
+            let is_reversed = rng.random_bool(0.5);
+            let offset = rng.random_range(0..20_usize);
+            let limit = rng.random_range(0..60_usize);
             let mut all = sorted.clone();
             if is_reversed {
                 all.reverse();
             }
-            let (start, stop) = (rng.random_range(-350..350_i64), rng.random_range(-350..350_i64));
+            let start = rng.random_range(-350..350_i64);
+            let stop = rng.random_range(-350..350_i64);
             let absolute = |rank: i64| if rank < 0 { rank + 300 } else { rank };
-            let (min, max) = (Score::from(start as i32 / 15), Score::from(stop as i32 / 15));
-            let (first, last) = (Bytes::from(start.abs().to_string()), Bytes::from(stop.abs().to_string()));
+            let min = Score::from(start as i32 / 15);
+            let max = Score::from(stop as i32 / 15);
+            let first = Bytes::from(start.abs().to_string());
+            let last = Bytes::from(stop.abs().to_string());
             for range in [
                 MemberRange::Ranks { start, stop },
                 MemberRange::Scores { min: ScoreBound::Excluded(min), max: ScoreBound::Included(max) },

@@ -14,7 +14,8 @@ impl Object {
     /// Returns the plain value or the strings of each version, and the union of strings that were extended concurrently.
     #[must_use]
     pub fn stored_strings(&self) -> Vec<Content> {
-        let (mut strings, mut is_extended) = (Vec::new(), false);
+        let mut strings = Vec::new();
+        let mut is_extended = false;
         for content in self.stored_contents() {
             let Some(state) = EncodedState::from_content(content) else {
                 strings.push(content.clone());
@@ -53,7 +54,8 @@ impl Object {
                     && !elements.iter().any(|other| other.is_copy_of(element))
             })
         };
-        let (mut values, mut has_counts) = (Vec::new(), false);
+        let mut values = Vec::new();
+        let mut has_counts = false;
         for element in entries.iter().flat_map(|(elements, _)| elements) {
             match &element.value {
                 ElementValue::Field(value) if !is_replaced(element) => values.push(value.clone()),

@@ -126,7 +126,8 @@ impl Object {
     /// it has no version. A value that has expired at `now_ms` (Unix milliseconds) becomes a tombstone.
     #[must_use]
     pub fn with_strict_rewrite(&self, rank: Rank, now_ms: u64) -> Option<Self> {
-        let (sibling, token) = (self.siblings().first()?.1.clone(), self.token()?);
+        let sibling = self.siblings().first()?.1.clone();
+        let token = self.token()?;
         Some(if sibling.has_expired(now_ms) {
             let timestamp = Timestamp::from_millis(now_ms);
             self.with_strict_sibling(

@@ -42,12 +42,11 @@ struct Replicas {
 impl Replicas {
     fn run(&mut self, at: usize, commands: &[Command]) -> Result<Replies, MutationError> {
         self.writes += 1;
-        let (dot, timestamp) = (
-            Dot::new(Actor(1 + at as u64 + 3 * self.restarts[at]), self.writes),
-            Timestamp(Timestamp::from_millis(self.now).0 + if self.has_ties { 0 } else { self.writes }),
-        );
-        let (time, new_version) =
-            (TimeBounds::exact(self.now), NewVersion { dot, stamp: timestamp, random: 0 });
+        let dot = Dot::new(Actor(1 + at as u64 + 3 * self.restarts[at]), self.writes);
+        let timestamp =
+            Timestamp(Timestamp::from_millis(self.now).0 + if self.has_ties { 0 } else { self.writes });
+        let time = TimeBounds::exact(self.now);
+        let new_version = NewVersion { dot, stamp: timestamp, random: 0 };
         let command_context = CommandContext {
             time,
             new_version,
@@ -189,8 +188,8 @@ fn play_on(mut replicas: Replicas, steps: &str) -> Replicas {
             Some(("complete", step)) => {
                 let merged = replicas.merged();
                 let is_unanimous = replicas.objects.iter().all(|object| *object == merged);
-                (replicas.objects[number(at)], replicas.freshness) =
-                    (merged, Some(Freshness::Complete { is_unanimous }));
+                replicas.objects[number(at)] = merged;
+                replicas.freshness = Some(Freshness::Complete { is_unanimous });
                 replicas.run(number(at), &[command(step)]).expect("write is within the limits");
                 replicas.freshness = None;
             }
@@ -291,7 +290,8 @@ fn point_read(object: ReadObject, now: u64, name: &[u8]) -> Option<(usize, Optio
 /// Unless `may_overwrite_counts` is set, increments and assignments use different names. A whole version discards the
 /// counts that a concurrent assignment hides in any entry, whereas a patch leaves those of its bases to the fold.
 fn random_step(rng: &mut StdRng, prefix: &str, may_overwrite_counts: bool) -> String {
-    let (name, number) = (rng.random_range(1..8_u8), rng.random_range(1..30_u8));
+    let name = rng.random_range(1..8_u8);
+    let number = rng.random_range(1..30_u8);
     let (counted, assigned) = if may_overwrite_counts { (name, name) } else { (2 + name % 3, 5 + name % 3) };
     let step = match (rng.random_range(0..100_u8), prefix) {
         (..30, _) => format!("merge {}", number % 3),
@@ -318,16 +318,22 @@ fn random_step(rng: &mut StdRng, prefix: &str, may_overwrite_counts: bool) -> St
 
 #[test]
 fn patches_and_excerpts_give_the_same_results_as_whole_versions() {
-    let (mut rng, mut concurrent_patches, mut excerpts) = (StdRng::seed_from_u64(1), 0, 0);
+    let mut rng = StdRng::seed_from_u64(1);
+    let mut concurrent_patches = 0;
+    let mut excerpts = 0;
     for round in 0..HISTORIES {
-        let (prefix, has_ties) = (["f", "m", "z"][round % 3], round % 2 == 0);
+        let prefix = ["f", "m", "z"][round % 3];
+        let has_ties = round % 2 == 0;
         let mut patched = Replicas { has_ties, keeps_several_bases: round % 4 < 2, ..with_patches() };
-        let (mut whole, mut history) = (Replicas { has_patches: false, ..patched.clone() }, String::new());
+        let mut whole = Replicas { has_patches: false, ..patched.clone() };
+        let mut history = String::new();
         for _ in 0..60 {
             let step = random_step(&mut rng, prefix, !patched.keeps_several_bases);
             history += &format!("{step},");
-            (patched, whole) = (play_on(patched, &step), play_on(whole, &step));
-            let (now, at) = (whole.now + rng.random_range(0..2_u64) * 9, rng.random_range(0..4_usize));
+            patched = play_on(patched, &step);
+            whole = play_on(whole, &step);
+            let now = whole.now + rng.random_range(0..2_u64) * 9;
+            let at = rng.random_range(0..4_usize);
             let [ours, expected] = [&patched, &whole]
                 .map(|replicas| replicas.objects.get(at).cloned().unwrap_or_else(|| replicas.merged()));
             assert_eq!(
@@ -366,7 +372,8 @@ fn delete_removes_unobserved_older_writes() {
 
 #[test]
 fn sum_of_concurrent_increments_saturates() {
-    let (mut replicas, increment_max) = (play(""), [Command::Increment { field: None, by: i64::MAX }]);
+    let mut replicas = play("");
+    let increment_max = [Command::Increment { field: None, by: i64::MAX }];
     let replies = [0, 1, 1].map(|at| replicas.run(at, &increment_max));
     assert_eq!(replies[2], Ok(vec![Err(CommandError::Overflow)]));
     assert_eq!(render_visible(&replicas.merged(), 100), format!("value={}", i64::MAX));
@@ -512,9 +519,11 @@ fn successive_increments_round_like_a_single_number() {
     let amounts = ["0.1", "0.2", "-0.3", "1", "1e20", "-1e20", "1e-300", "1e308", "-1e308", "inf", "-inf"];
     let mut rng = StdRng::seed_from_u64(1);
     for round in 0..200 {
-        let (mut replicas, mut expected) = (play("0 zadd 1 0.7"), score("0.7"));
+        let mut replicas = play("0 zadd 1 0.7");
+        let mut expected = score("0.7");
         for _ in 0..20 {
-            let (at, by) = (rng.random_range(0..3_usize), amounts[rng.random_range(0..4 + round % 8_usize)]);
+            let at = rng.random_range(0..3_usize);
+            let by = amounts[rng.random_range(0..4 + round % 8_usize)];
             replicas.objects[at] = replicas.merged();
             let sum = Score::new(expected.get() + score(by).get());
             let reply = sum.map(|sum| Reply::Score(Some(sum))).ok_or(CommandError::UndefinedScore);
@@ -684,7 +693,9 @@ enum Exception {
 /// Returns the exception that `docs/crdts.md` lists for two commands, in this order.
 fn documented_exception(one: &str, other: &str) -> Option<Exception> {
     let name = |command: &str| command.split(' ').next().unwrap_or_default().to_owned();
-    let (is_counter, one, other) = (other == "incr 0", name(one), name(other));
+    let is_counter = other == "incr 0";
+    let one = name(one);
+    let other = name(other);
     match (one.as_str(), other.as_str()) {
         ("getset0" | "getdel", "getset0" | "getdel") => Some(Exception::Negative),
         ("setnx", "set" | "setkeepttl" | "getset0") | ("hsetnx", "hset") => Some(Exception::LastWriterWins),
@@ -748,12 +759,14 @@ fn assert_pairs_merge_to_one_order<const N: usize>(commands: [&str; N]) {
     let mut rng = StdRng::seed_from_u64(1);
     histories.extend((0..100).map(|_| {
         let step = |_| {
-            let (at, command) = (rng.random_range(0..3), commands[rng.random_range(0..commands.len())]);
+            let at = rng.random_range(0..3);
+            let command = commands[rng.random_range(0..commands.len())];
             format!("{at} merge 0,{at} merge 1,{at} merge 2,{at} {command},")
         };
         (0..6).map(step).collect()
     }));
-    let (mut states, mut mismatches) = (BTreeSet::new(), BTreeMap::new());
+    let mut states = BTreeSet::new();
+    let mut mismatches = BTreeMap::new();
     histories.retain(|history| {
         let merged = play(history).merged();
         let versions = merged.versions().values();
@@ -767,7 +780,9 @@ fn assert_pairs_merge_to_one_order<const N: usize>(commands: [&str; N]) {
         .zip([false, true].into_iter().cycle())
     {
         let mut start = play(history);
-        (start.objects, start.now, start.has_ties) = ([(); 3].map(|()| start.merged()), 101, has_ties);
+        start.objects = [(); 3].map(|()| start.merged());
+        start.now = 101;
+        start.has_ties = has_ties;
         let result = |steps: String| {
             let merged = play_on(start.clone(), &steps).merged();
             [101, 10 * 86_400_000].map(|now| render_visible(&merged, now))
@@ -808,7 +823,8 @@ fn long_write_matches_separate_writes() {
     separate.run(0, &[Command::set_scores(members.collect())]).expect("fill set");
     let mut joined = separate.clone();
     let mut random_command = || {
-        let (member, value) = (rng.random_range(0..600_u32), rng.random_range(0..97_i32));
+        let member = rng.random_range(0..600_u32);
+        let value = rng.random_range(0..97_i32);
         let excluded = |value: i32| ScoreBound::Excluded(Score::from(value));
         match rng.random_range(0..8_u8) {
             0 => command(&format!("zadd {member} {value}")),

@@ -101,7 +101,8 @@ fn merge_is_commutative_with_different_values_for_one_dot() {
         with_version(Some(6), "a").purged_at(9),
     ];
     for (one, other) in all.iter().flat_map(|one| all.iter().map(move |other| (one, other))) {
-        let (mut left, mut right) = (one.clone(), other.clone());
+        let mut left = one.clone();
+        let mut right = other.clone();
         left.merge(other);
         right.merge(one);
         assert_eq!(left, right);
@@ -177,7 +178,8 @@ fn lww_resolution_keeps_full_context() {
 /// The local clock stops advancing to remote timestamps at half that skew.
 #[test]
 fn timestamp_beyond_max_skew_loses_lww() {
-    let (now, max_skew) = (1_000_000, Timestamp::MAX_SKEW_MS);
+    let now = 1_000_000;
+    let max_skew = Timestamp::MAX_SKEW_MS;
     let bounds = |millis| {
         (Timestamp::from_millis(millis).is_ahead(now), Timestamp::from_millis(millis).exceeds_max_skew(now))
     };

@@ -43,7 +43,8 @@ fn strict_encoding_matches_golden_file() {
 
 #[test]
 fn merge_keeps_highest_rank() {
-    let (mut low, mut high) = (Object::new(), Object::new());
+    let mut low = Object::new();
+    let mut high = Object::new();
     run(&mut low, rank(1, 9), 9_000, INCR);
     run(&mut high, rank(2, 1), 1_000, INCR);
     for (mut ours, theirs) in [(low.clone(), &high), (high.clone(), &low)] {

@@ -9,7 +9,8 @@ const NOW: TimeBounds = TimeBounds::exact(1_000_000);
 const POLICY: BucketPolicy = BucketPolicy { allow_mult: true, max_siblings: 100, ttl: 0 };
 
 fn apply(state: &Object, mutation: Mutation, actor: u64, counter: u64) -> Object {
-    let (dot, timestamp) = (Dot::new(Actor(actor), counter), Timestamp::from_millis(1_000_000));
+    let dot = Dot::new(Actor(actor), counter);
+    let timestamp = Timestamp::from_millis(1_000_000);
     state
         .apply(mutation, POLICY, NOW, || NewVersion { dot, stamp: timestamp, random: 7 })
         .expect("write is accepted")
@@ -27,7 +28,8 @@ fn session() -> Object {
 #[test]
 fn concurrent_touches_keep_later_expiry_and_remain_touchable() {
     let session = session();
-    let (one, other) = (apply(&session, touch(1_090_000), 1, 2), apply(&session, touch(1_060_000), 2, 1));
+    let one = apply(&session, touch(1_090_000), 1, 2);
+    let other = apply(&session, touch(1_060_000), 2, 1);
     for (mut ours, theirs) in [(one.clone(), &other), (other.clone(), &one)] {
         ours.merge(theirs);
         assert_eq!((ours.siblings().len(), ours.next_expiry()), (1, Some(1_090_000)));
@@ -38,8 +40,8 @@ fn concurrent_touches_keep_later_expiry_and_remain_touchable() {
 #[test]
 fn delete_wins_over_concurrent_touch() {
     let session = session();
-    let (mut touched, deleted) =
-        (apply(&session, touch(1_090_000), 1, 2), apply(&session, Mutation::new(WriteOp::Delete), 2, 1));
+    let mut touched = apply(&session, touch(1_090_000), 1, 2);
+    let deleted = apply(&session, Mutation::new(WriteOp::Delete), 2, 1);
     touched.merge(&deleted);
     assert!(!touched.has_value());
 }

@@ -37,7 +37,8 @@ impl AcceptorState {
         }
         let taken = Some((ballot, value));
         let is_new = taken != self.accepted || ballot > self.promised;
-        (self.promised, self.accepted) = (ballot, taken);
+        self.promised = ballot;
+        self.accepted = taken;
         (Message::Accepted(ballot), is_new)
     }
 }

@@ -252,7 +252,8 @@ impl<R: Rng> Paxos<R> {
     fn decide(&mut self, value: Bytes, out: &mut Vec<Effect>) {
         if self.decided.is_none() {
             self.decided = Some(value.clone());
-            (self.proposer, self.timer) = (None, None);
+            self.proposer = None;
+            self.timer = None;
             out.push(Effect::Decided(value));
         }
     }

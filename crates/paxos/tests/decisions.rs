@@ -119,7 +119,8 @@ impl Cluster {
             match effect {
                 Effect::Store(_) => {
                     node.is_storing = true;
-                    let (after, run_id) = (self.rng.random_range(1..200), self.run_ids[&id]);
+                    let after = self.rng.random_range(1..200);
+                    let run_id = self.run_ids[&id];
                     return self.push(after, Event::Stored(id, run_id));
                 }
                 Effect::Send { to, message } => self.send(id, to, &message),
@@ -196,7 +197,8 @@ impl Cluster {
 
 #[test]
 fn exactly_one_value_is_decided_under_faults() {
-    let (mut early, mut contended) = (0, 0);
+    let mut early = 0;
+    let mut contended = 0;
     for seed in 0..3_000 {
         let mut cluster = Cluster::new(seed);
         for _ in 0..cluster.rng.random_range(1..30) {
@@ -364,7 +366,8 @@ fn ballot_is_not_reused_after_retry_or_crash() {
 #[test]
 fn acceptor_completes_abandoned_proposal() {
     let mut node = ManualNode::new(AcceptorState::default());
-    let (ballot, value) = (Ballot { round: 5, node: NodeId(3) }, Bytes::from_static(b"theirs"));
+    let ballot = Ballot { round: 5, node: NodeId(3) };
+    let value = Bytes::from_static(b"theirs");
     node.receive(3, Message::Accept { ballot, value: value.clone() });
     // This must also work after a restart.
     for mut node in [ManualNode::new(node.stored.clone()), node] {
@@ -416,7 +419,8 @@ fn responses_to_earlier_ballot_are_ignored() {
 
 #[test]
 fn message_encoding_matches_golden_file() {
-    let (ballot, value) = (Ballot { round: 3, node: NodeId(2) }, Bytes::from_static(b"v"));
+    let ballot = Ballot { round: 3, node: NodeId(2) };
+    let value = Bytes::from_static(b"v");
     let accepted = Some((ballot, value.clone()));
     let messages = [
         Message::Prepare(ballot),

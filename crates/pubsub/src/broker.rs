@@ -259,7 +259,8 @@ impl Broker {
         let patterns = Arc::clone(&lock(&self.registry).patterns);
         let shared = SharedMessage::new(message, &self.backlog);
         self.max_backlog_bytes.fetch_max((MIN_WAITING_MESSAGES + 1) * shared.bytes, Ordering::Relaxed);
-        let (message, mut matching) = (&shared.message, Vec::new());
+        let message = &shared.message;
+        let mut matching = Vec::new();
         if !message.is_sharded {
             let database = database_bit(message);
             for (pattern, databases) in patterns.values() {

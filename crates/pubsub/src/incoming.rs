@@ -171,7 +171,8 @@ impl Incoming {
         let may_have_crashed =
             self.streams.get(&from).is_some_and(|stream| stream.sender != Sender::Finished);
         let stream = self.streams.entry(from).or_default();
-        let (is_new_run, mut lost_until) = (stream.run != Some(run), None);
+        let is_new_run = stream.run != Some(run);
+        let mut lost_until = None;
         if is_new_run {
             let started_at = ago(position.run_age_ms);
             // An older run returns if a process on a copy of the sender's directory has taken its place until now.
@@ -191,7 +192,8 @@ impl Incoming {
             } else {
                 lost_until = lost_until.max(Some(published_at));
             }
-            (stream.next, stream.partial) = (position.first, None);
+            stream.next = position.first;
+            stream.partial = None;
         }
         let status = if stream.next < position.sent {
             AckStatus::Resend
@@ -216,7 +218,8 @@ impl Incoming {
                 _ if is_connected(node) => Sender::Connected,
                 Sender::Connected => Sender::UnreachableSince(Instant::now()),
                 Sender::UnreachableSince(since) if since.elapsed() >= PATIENCE => {
-                    (has_loss, stream.partial) = (true, None);
+                    has_loss = true;
+                    stream.partial = None;
                     Sender::GivenUp
                 }
                 unchanged @ (Sender::UnreachableSince(_) | Sender::GivenUp) => unchanged,

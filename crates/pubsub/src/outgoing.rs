@@ -96,7 +96,8 @@ impl Cursor {
             if self.sent >= self.acked + MIN_WINDOW && link.is_congested() {
                 return;
             }
-            let (sequence, age_ms) = (self.sent, ms_since(*published_at));
+            let sequence = self.sent;
+            let age_ms = ms_since(*published_at);
             let fragment = Fragment { sequence, age_ms, length: *length, part: part.clone() };
             if !log.send(link, StreamEvent::Fragment(fragment)) {
                 return;
@@ -166,7 +167,8 @@ pub(crate) struct Outgoing {
 
 impl Outgoing {
     pub(crate) fn new(run: u64, max_bytes: usize) -> Self {
-        let (now, entries) = (Instant::now(), VecDeque::new());
+        let now = Instant::now();
+        let entries = VecDeque::new();
         let log =
             Log { run, started_at: now, finished_at: None, entries, first: 0, discarded_at: now, bytes: 0 };
         Self { log, max_bytes, cursors: BTreeMap::new(), lossy: Vec::new(), dropped: 0 }
@@ -202,7 +204,8 @@ impl Outgoing {
             return false;
         }
         // Copy the bytes, because they may be part of a much larger buffer.
-        let (channel, length) = (Bytes::copy_from_slice(&message.channel), message.payload.len());
+        let channel = Bytes::copy_from_slice(&message.channel);
+        let length = message.payload.len();
         let published_at = Instant::now();
         for start in (0..length.max(1)).step_by(FRAGMENT_BYTES) {
             let payload = Bytes::copy_from_slice(&message.payload[start..length.min(start + FRAGMENT_BYTES)]);
@@ -249,7 +252,8 @@ impl Outgoing {
         let next = ack.next;
         if next > self.log.end() {
             // This process was reverted to a memory snapshot, and the node would drop the fragments before `next`.
-            (self.log.run, self.log.started_at) = (run.wrapping_add(next), Instant::now());
+            self.log.run = run.wrapping_add(next);
+            self.log.started_at = Instant::now();
             return self.cursors.values_mut().for_each(|cursor| cursor.announce(&self.log));
         }
         (cursor.acked, cursor.sent) = match ack.status {

@@ -60,7 +60,8 @@ impl Drop for PendingQuery<'_> {
 impl Queries {
     /// Creates the state of one run. IDs start at `run`, so that a late reply to an earlier run matches no query.
     pub(crate) fn new(run: u64) -> Self {
-        let (pending, listings) = (Mutex::default(), Semaphore::new(MAX_LISTINGS));
+        let pending = Mutex::default();
+        let listings = Semaphore::new(MAX_LISTINGS);
         Self { next_id: AtomicU64::new(run), pending, listings, received: WorkQueue::new() }
     }
 
@@ -129,7 +130,8 @@ impl Broker {
         let (sender, mut replies) = mpsc::channel(links.len().max(1));
         let id = self.queries.next_id.fetch_add(1, Ordering::Relaxed);
         lock(&self.queries.pending).insert(id, (sender, max_bytes));
-        let (_pending, deadline) = (PendingQuery(&self.queries, id), Instant::now() + QUERY_TIMEOUT);
+        let _pending = PendingQuery(&self.queries, id);
+        let deadline = Instant::now() + QUERY_TIMEOUT;
         let query = PeerMessage::CountSubscribers(CountSubscribers { id, filter: filter.clone() });
         let asked = links.values().filter(|link| link.try_send(&query)).count();
         let mut counts = self.count_locally(filter, max_bytes).await?;
@@ -147,8 +149,8 @@ impl Broker {
         filter: &SubscriptionFilter,
         max_bytes: usize,
     ) -> Result<Counts, TooManyNames> {
-        let (mut counts, mut pacer) =
-            (Counts { by_name: BTreeMap::new(), bytes: 0, max_bytes }, Pacer::default());
+        let mut counts = Counts { by_name: BTreeMap::new(), bytes: 0, max_bytes };
+        let mut pacer = Pacer::default();
         if !filter.names.is_empty() {
             for name in &filter.names {
                 let count = self.count_name(filter, name);

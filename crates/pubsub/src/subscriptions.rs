@@ -62,7 +62,8 @@ pub(crate) struct Registry {
 impl Registry {
     pub(crate) fn new(memory_bytes: u64) -> Self {
         let (inboxes, topics, patterns) = Default::default();
-        let (memory, pattern_pool) = (FairPool::new(memory_bytes), FairPool::new(MAX_PATTERNS));
+        let memory = FairPool::new(memory_bytes);
+        let pattern_pool = FairPool::new(MAX_PATTERNS);
         Self { last_id: 0, inboxes, topics, patterns, memory, pattern_pool }
     }
 
@@ -177,7 +178,8 @@ impl Broker {
         let memory =
             registry.memory.try_acquire(client.clone(), OVERHEAD_BYTES).ok_or(SubscribeError::Memory)?;
         registry.last_id += 1;
-        let (id, inbox) = (registry.last_id, Arc::new(Inbox::new(databases, Arc::clone(&self.backlog))));
+        let id = registry.last_id;
+        let inbox = Arc::new(Inbox::new(databases, Arc::clone(&self.backlog)));
         registry.inboxes.insert(id, Arc::clone(&inbox));
         self.set_subscribers(registry.inboxes.len());
         Ok(Subscriber { broker: Arc::clone(self), id, client, inbox, names: Default::default(), memory })
@@ -216,7 +218,8 @@ impl Subscriber {
         kind: SubscriptionKind,
         names: &[Bytes],
     ) -> Result<Vec<usize>, SubscribeError> {
-        let (mut counts, mut added) = (Vec::with_capacity(names.len()), Vec::<&Bytes>::new());
+        let mut counts = Vec::with_capacity(names.len());
+        let mut added = Vec::<&Bytes>::new();
         for name in names {
             if !self.names(kind).contains(name) {
                 if let Err(error) = self.add(kind, name) {

@@ -33,7 +33,8 @@ struct TestLink {
 
 impl TestLink {
     fn new(from: u64, to: &Arc<Broker>) -> Self {
-        let ((frames, mut sent), to) = (mpsc::unbounded_channel(), Arc::clone(to));
+        let (frames, mut sent) = mpsc::unbounded_channel();
+        let to = Arc::clone(to);
         tokio::spawn(async move {
             while let Some(message) = sent.recv().await {
                 to.receive(NodeId(from), message);
@@ -97,7 +98,8 @@ fn disconnect(brokers: [&Arc<Broker>; 2]) {
 
 /// Returns two connected brokers, and the link from the first to the second.
 async fn pair() -> ([Arc<Broker>; 2], TestLink) {
-    let (here, there) = (node(1, 1), node(2, 0));
+    let here = node(1, 1);
+    let there = node(2, 0);
     let link = connect(&here, &there).await;
     ([here, there], link)
 }
@@ -145,7 +147,8 @@ async fn gaps<const N: usize>(subscribers: [&Subscriber; N]) -> [bool; N] {
 async fn message_reaches_matching_subscribers_that_may_read_its_database() {
     let ([here, there], _) = pair().await;
     start(&there);
-    let (named, remote) = (subscribe(&here, Channel, "ab"), subscribe(&there, Pattern, "a*"));
+    let named = subscribe(&here, Channel, "ab");
+    let remote = subscribe(&there, Pattern, "a*");
     let sharded = subscribe(&here, ShardChannel, "ab");
     assert_eq!(here.publish(Message { database: 1, ..message("ab", "secret") }).await, 0);
     assert_eq!(here.publish(Message { is_sharded: true, ..message("ab", "shard") }).await, 1);
@@ -171,7 +174,8 @@ async fn largest_messages_arrive_in_order_and_close_no_subscriber() {
     let ([here, there], link) = pair().await;
     link.is_congested.store(true, Ordering::Relaxed);
     start(&there);
-    let (local, mut remote) = (subscribe(&here, Channel, "a"), subscribe(&there, Channel, "a"));
+    let local = subscribe(&here, Channel, "a");
+    let mut remote = subscribe(&there, Channel, "a");
     remote.subscribe(Pattern, &["*".into(), "a*".into(), "?".into()]).unwrap();
     let largest = Bytes::from(b"0123456".repeat(MAX_PAYLOAD_BYTES / 7 + 1)).slice(..MAX_PAYLOAD_BYTES);
     let payloads = [largest.clone(), Bytes::new(), largest.slice(1..), "small".into()];
@@ -191,7 +195,8 @@ async fn largest_messages_arrive_in_order_and_close_no_subscriber() {
 async fn lost_frames_and_replaced_connection_lose_no_message() {
     let ([here, there], link) = pair().await;
     start(&there);
-    let (subscriber, large) = (subscribe(&there, Channel, "a"), Bytes::from(vec![7; 100_000]));
+    let subscriber = subscribe(&there, Channel, "a");
+    let large = Bytes::from(vec![7; 100_000]);
     // No later fragment reveals the second loss.
     for (payload, losses) in [(large, 2), ("last".into(), 1)] {
         link.lose(losses);
@@ -235,8 +240,10 @@ async fn busy_receiver_gets_refused_messages_later() {
 async fn full_log_delays_publisher_and_then_closes_affected_subscribers() {
     let ([here, there], link) = pair().await;
     start(&there);
-    let (named, by_pattern) = (subscribe(&there, Channel, "a"), subscribe(&there, Pattern, "a*"));
-    let (other, started_at) = (subscribe(&there, Channel, "b"), Instant::now());
+    let named = subscribe(&there, Channel, "a");
+    let by_pattern = subscribe(&there, Pattern, "a*");
+    let other = subscribe(&there, Channel, "b");
+    let started_at = Instant::now();
     link.lose(usize::MAX);
     here.publish(message("a", vec![0; 2 << 20])).await;
     here.publish(message("b", "kept")).await;
@@ -244,7 +251,8 @@ async fn full_log_delays_publisher_and_then_closes_affected_subscribers() {
     link.lose(0);
     assert_eq!(gaps([&named, &by_pattern, &other]).await, [true, true, false]);
     assert_eq!(next_payload(&other).await, "kept");
-    let (dropped, stats) = (here.stats().pubsub_messages_dropped, there.stats());
+    let dropped = here.stats().pubsub_messages_dropped;
+    let stats = there.stats();
     assert!(dropped > 0);
     assert_eq!((stats.pubsub_messages_missed, stats.pubsub_gap_disconnects), (dropped, 2));
 }
@@ -281,11 +289,12 @@ async fn partition_closes_subscribers_once_and_afterward_only_affected_ones() {
     for (channels, is_other_closed) in [(1, false), (1_000, true)] {
         let ([here, there], _) = pair().await;
         start(&there);
-        let (before, sentinel) =
-            (subscribe(&there, Channel, "0"), subscribe(&there, Channel, SWITCH_MASTER_CHANNEL));
+        let before = subscribe(&there, Channel, "0");
+        let sentinel = subscribe(&there, Channel, SWITCH_MASTER_CHANNEL);
         disconnect([&here, &there]);
         assert_eq!(gaps([&before, &sentinel]).await, [true, false]);
-        let (during, other) = (subscribe(&there, Channel, "0"), subscribe(&there, Channel, "other"));
+        let during = subscribe(&there, Channel, "0");
+        let other = subscribe(&there, Channel, "other");
         for channel in 0..channels {
             here.publish(message(&channel.to_string(), "lost")).await;
         }
@@ -382,7 +391,8 @@ async fn removal_of_unreachable_member_closes_subscribers() {
 async fn only_slow_subscribers_are_closed_and_backlog_is_bounded() {
     // One subscriber reaches its own limit. Many reach that of the node first.
     for (channels, limit) in [(1, MAX_INBOX_BYTES as u64), (16, MEMORY_BYTES / 2)] {
-        let (broker, payload) = (Broker::new(1, MEMORY_BYTES), Bytes::from(vec![0; 50_000]));
+        let broker = Broker::new(1, MEMORY_BYTES);
+        let payload = Bytes::from(vec![0; 50_000]);
         let slow: Vec<_> = (0..channels).map(|at| subscribe(&broker, Channel, &at.to_string())).collect();
         let fast = subscribe(&broker, Pattern, "*");
         for number in 0..200 * channels {
@@ -453,7 +463,8 @@ async fn concurrent_listings_wait_once_for_a_frozen_node_and_include_the_others(
         .unwrap();
     // Large results take turns, but are complete.
     for (pattern, names, max_seconds) in [("a", 1, 1), ("n*", 2_000, 3)] {
-        let (started_at, mut listings) = (Instant::now(), tokio::task::JoinSet::new());
+        let started_at = Instant::now();
+        let mut listings = tokio::task::JoinSet::new();
         for _ in 0..10 {
             let here = Arc::clone(&here);
             listings.spawn(async move { here.count(filter(&[], pattern, 1)).await.unwrap().len() });

@@ -233,7 +233,8 @@ impl GetFsm {
     /// and `pr` owners must respond.
     #[must_use]
     pub fn new(sets: &QuorumSets, pr: u8) -> Self {
-        let (session, from_queries) = (Context::new(), Vec::new());
+        let session = Context::new();
+        let from_queries = Vec::new();
         Self {
             pr,
             tracker: QuorumTracker::new(sets),

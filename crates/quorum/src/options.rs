@@ -76,14 +76,17 @@ pub const DEFAULT_TIMEOUT_MS: u32 = 5_000;
 
 impl Default for GetOptions {
     fn default() -> Self {
-        let (r, pr) = (Quorum::Default, Quorum::Default);
+        let r = Quorum::Default;
+        let pr = Quorum::Default;
         Self { r, pr, timeout_ms: DEFAULT_TIMEOUT_MS, sloppy: None, session: Vec::new(), zones: 0 }
     }
 }
 
 impl Default for PutOptions {
     fn default() -> Self {
-        let (w, pw, dw) = (Quorum::Default, Quorum::Default, Quorum::Default);
+        let w = Quorum::Default;
+        let pw = Quorum::Default;
+        let dw = Quorum::Default;
         Self {
             w,
             pw,

@@ -68,8 +68,10 @@ impl Receipt {
     /// Returns the field-wise minimum of two summaries of a write's acknowledgments, with the number of
     /// fallbacks recomputed.
     fn min(self, other: Self) -> Self {
-        let (acks, primaries) = (self.acks.min(other.acks), self.primaries.min(other.primaries));
-        let (zones, synced) = (self.zones.min(other.zones), self.synced.min(other.synced));
+        let acks = self.acks.min(other.acks);
+        let primaries = self.primaries.min(other.primaries);
+        let zones = self.zones.min(other.zones);
+        let synced = self.synced.min(other.synced);
         Self { acks, primaries, fallbacks: acks - primaries, zones, synced }
     }
 }

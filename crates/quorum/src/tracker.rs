@@ -224,7 +224,8 @@ impl<T> QuorumTracker<T> {
     /// Restarts quorum counting with new replica sets, discarding earlier replies.
     pub(crate) fn restart(&mut self, sets: &QuorumSets) {
         self.participants.clear();
-        (self.required, self.owner_positions) = ([0; MAX_SETS], [0; MAX_SETS]);
+        self.required = [0; MAX_SETS];
+        self.owner_positions = [0; MAX_SETS];
         self.assign_owners(sets);
     }
 
@@ -493,7 +494,8 @@ impl<T> QuorumTracker<T> {
         is_eligible: impl Fn(&Participant<T>) -> bool,
         needs_fallback: impl Fn(&ResponseState<T>) -> bool,
     ) -> bool {
-        let (positions, unfilled) = (self.positions_of(is_eligible), self.unfilled(needs_fallback));
+        let positions = self.positions_of(is_eligible);
+        let unfilled = self.unfilled(needs_fallback);
         (0..MAX_SETS).all(|set| {
             let more = (unfilled[set] & !positions[set]).count_ones().min(u32::from(self.fallbacks_left));
             positions[set].count_ones() + more >= required(set)

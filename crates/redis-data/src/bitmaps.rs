@@ -25,14 +25,16 @@ fn single_bit(args: &mut Args<'_>) -> Outcome<BitField> {
 }
 
 pub(crate) fn getbit(args: &mut Args<'_>) -> Outcome<Plan> {
-    let (key, field) = (args.key()?, single_bit(args)?);
+    let key = args.key()?;
+    let field = single_bit(args)?;
     let query =
         Query::summary(move |found| Ok(Reply::Integer(field.get(&string(found)?.unwrap_or_default()))));
     Ok(Plan::read(key, query))
 }
 
 pub(crate) fn setbit(args: &mut Args<'_>) -> Outcome<Plan> {
-    let (key, field) = (args.key()?, single_bit(args)?);
+    let key = args.key()?;
+    let field = single_bit(args)?;
     let value = args.integer().ok().filter(|value| matches!(value, 0 | 1));
     let value = value.ok_or_else(|| error("bit is not an integer or out of range"))?;
     let command = Command::BitFields(vec![BitOperation::Set { field, value, overflow: Overflow::Wrap }]);
@@ -44,7 +46,8 @@ pub(crate) fn setbit(args: &mut Args<'_>) -> Outcome<Plan> {
 
 /// Parses a type such as `u8`, and an offset such as `16` or `#2`.
 fn field(args: &mut Args<'_>) -> Outcome<BitField> {
-    let (kind, position) = (args.bytes()?, args.bytes()?);
+    let kind = args.bytes()?;
+    let position = args.bytes()?;
     let (width, is_signed) = match kind.split_first().map(|(sign, digits)| (*sign, parse_integer(digits))) {
         Some((b'i', Some(width @ 1..=64))) => (width as u8, true),
         Some((b'u', Some(width @ 1..=63))) => (width as u8, false),
@@ -63,7 +66,9 @@ fn field(args: &mut Args<'_>) -> Outcome<BitField> {
 
 /// Plans `BITFIELD` or `BITFIELD_RO`.
 pub(crate) fn bitfield(args: &mut Args<'_>) -> Outcome<Plan> {
-    let (key, mut operations, mut overflow) = (args.key()?, Vec::new(), Overflow::Wrap);
+    let key = args.key()?;
+    let mut operations = Vec::new();
+    let mut overflow = Overflow::Wrap;
     while let Some(word) = args.word() {
         match (&*word.lower, args.arguments.len()) {
             ("get", 2..) => operations.push(BitOperation::Get { field: field(args)? }),
@@ -117,7 +122,8 @@ struct BitRange {
 impl BitRange {
     fn parse(args: &mut Args<'_>) -> Outcome<Self> {
         let mut position = || (args.arguments.len() > 0).then(|| args.integer()).transpose();
-        let (first, last) = (position()?.unwrap_or(0), position()?);
+        let first = position()?.unwrap_or(0);
+        let last = position()?;
         let word = args.word();
         match (word.as_ref().map_or("byte", |word| &word.lower), args.arguments.len()) {
             ("byte", 0) => Ok(Self { first, last, unit: 8 }),
@@ -139,7 +145,8 @@ impl BitRange {
 fn matching_bits(bytes: &[u8], bits: Range<usize>, wanted: bool) -> impl Iterator<Item = (usize, u8)> {
     let Range { start, end } = bits;
     (start / 8..end.div_ceil(8)).map(move |index| {
-        let (skipped, kept) = (start.saturating_sub(index * 8), (end - index * 8).min(8));
+        let skipped = start.saturating_sub(index * 8);
+        let kept = (end - index * 8).min(8);
         let mask = (0xff_u8 >> skipped) & (0xff_u8 << (8 - kept));
         (index, mask & if wanted { bytes[index] } else { !bytes[index] })
     })
@@ -149,7 +156,8 @@ pub(crate) fn bitcount(args: &mut Args<'_>) -> Outcome<Plan> {
     if args.arguments.len() == 2 {
         return Err(syntax());
     }
-    let (key, range) = (args.key()?, BitRange::parse(args)?);
+    let key = args.key()?;
+    let range = BitRange::parse(args)?;
     let is_reversed = range.last.is_some_and(|last| last < range.first && range.first < 0);
     let query = Query::summary(move |found| {
         let bytes = string(found)?.filter(|_| !is_reversed).unwrap_or_default();
@@ -178,7 +186,8 @@ pub(crate) fn bitpos(args: &mut Args<'_>) -> Outcome<Plan> {
 }
 
 pub(crate) fn bitop(args: &mut Args<'_>) -> Outcome<Derived> {
-    let (word, destination) = (args.word().ok_or_else(syntax)?, args.key()?);
+    let word = args.word().ok_or_else(syntax)?;
+    let destination = args.key()?;
     let sources = args.keys(args.arguments.len())?;
     // The value of each byte before the first source, and the function that adds a source.
     let (initial, combine): (u8, fn(u8, u8) -> u8) = match &*word.lower {

@@ -89,7 +89,9 @@ pub(crate) fn hsetnx(args: &mut Args<'_>) -> Outcome<Plan> {
 }
 
 pub(crate) fn hincrby(args: &mut Args<'_>) -> Outcome<Plan> {
-    let (key, field, by) = (args.key()?, Some(args.bytes()?), args.integer()?);
+    let key = args.key()?;
+    let field = Some(args.bytes()?);
+    let by = args.integer()?;
     Ok(Plan::write(key, Command::Increment { field, by }, |reply| match reply {
         Err(CommandError::NotAnInteger) => error("hash value is not an integer"),
         reply => passthrough(reply),
@@ -97,7 +99,9 @@ pub(crate) fn hincrby(args: &mut Args<'_>) -> Outcome<Plan> {
 }
 
 pub(crate) fn hincrbyfloat(args: &mut Args<'_>) -> Outcome<Plan> {
-    let (key, field, by) = (args.key()?, Some(args.bytes()?), args.bytes()?);
+    let key = args.key()?;
+    let field = Some(args.bytes()?);
+    let by = args.bytes()?;
     if !Float::parse(&by).ok_or_else(not_a_float)?.is_finite() {
         return Err(error("value is NaN or Infinity"));
     }
@@ -114,7 +118,8 @@ pub(crate) fn pop_count(args: &mut Args<'_>) -> Outcome<u64> {
 }
 
 pub(crate) fn spop(args: &mut Args<'_>) -> Outcome<Plan> {
-    let (key, seed) = (args.key()?, rand::random());
+    let key = args.key()?;
+    let seed = rand::random();
     let (count, render): (u64, Render) = match args.arguments.len() {
         0 => (1, |reply| match passthrough(reply) {
             Reply::Array(mut members) => members.pop().unwrap_or(Reply::Null),
@@ -136,7 +141,8 @@ pub(crate) fn only_page(items: Vec<Reply>) -> Reply {
 }
 
 pub(crate) fn hscan(args: &mut Args<'_>) -> Outcome<Plan> {
-    let (key, ScanOptions { pattern, has_values, .. }) = (args.key()?, args.scan()?.1);
+    let key = args.key()?;
+    let ScanOptions { pattern, has_values, .. } = args.scan()?.1;
     Ok(read_hash(key, move |hash| {
         let matches = pattern.matcher();
         let fields = hash.fields().filter(|(field, _)| matches(field));
@@ -147,7 +153,8 @@ pub(crate) fn hscan(args: &mut Args<'_>) -> Outcome<Plan> {
 }
 
 pub(crate) fn hrandfield(args: &mut Args<'_>) -> Outcome<Plan> {
-    let (key, (count, has_values)) = (args.key()?, parse_sample(args, "withvalues")?);
+    let key = args.key()?;
+    let (count, has_values) = parse_sample(args, "withvalues")?;
     Ok(read_hash(key, move |hash| {
         let mut names =
             sample(hash.len(), count.unwrap_or(1)).into_iter().filter_map(|index| hash.name_at(index));
@@ -212,7 +219,8 @@ pub(crate) fn hgetdel(args: &mut Args<'_>) -> Outcome<Derived> {
     parse_fields(args, 1)?;
     let names = args.rest();
     Ok(Derived::update(key, names.clone(), move |entry| {
-        let (hash, mut removed) = (entry.map(|entry| &entry.value), BTreeSet::new());
+        let hash = entry.map(|entry| &entry.value);
+        let mut removed = BTreeSet::new();
         let values =
             names.iter().map(|name| Lookup::FieldValue.reply(hash.filter(|_| removed.insert(name)), name));
         let reply = Reply::Array(values.collect::<Outcome<_>>()?);
@@ -227,7 +235,8 @@ pub(crate) fn smove(args: &mut Args<'_>) -> Outcome<Plan> {
 }
 
 pub(crate) fn sscan(args: &mut Args<'_>) -> Outcome<Plan> {
-    let (key, pattern) = (args.key()?, args.scan()?.1.pattern);
+    let key = args.key()?;
+    let pattern = args.scan()?.1.pattern;
     Ok(read_set(key, move |set| {
         let matches = pattern.matcher();
         only_page(bulks(in_redis_order(set.names()).filter(|member| matches(member))))

@@ -24,7 +24,8 @@ pub(crate) fn pfcount(args: &mut Args<'_>) -> Outcome<Derived> {
 }
 
 pub(crate) fn pfmerge(args: &mut Args<'_>) -> Outcome<Derived> {
-    let (destination, mut sources) = (args.key()?, args.keys(args.arguments.len())?);
+    let destination = args.key()?;
+    let mut sources = args.keys(args.arguments.len())?;
     // The write adds to the destination, so it need not be read.
     sources.retain(|source| *source != destination);
     Derived::new(args, Some(destination), sources, |entries| {

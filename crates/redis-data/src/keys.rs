@@ -66,7 +66,9 @@ pub(crate) fn renamenx(args: &mut Args<'_>) -> Outcome<Plan> {
 }
 
 pub(crate) fn copy(args: &mut Args<'_>) -> Outcome<Derived> {
-    let (source, destination, mut may_replace) = (args.key()?, args.key()?, false);
+    let source = args.key()?;
+    let destination = args.key()?;
+    let mut may_replace = false;
     while let Some(word) = args.word() {
         match &*word.lower {
             "replace" => may_replace = true,
@@ -92,7 +94,9 @@ pub(crate) fn copy(args: &mut Args<'_>) -> Outcome<Derived> {
 }
 
 pub(crate) fn expire(args: &mut Args<'_>, unit: ExpiryUnit) -> Outcome<Plan> {
-    let (key, expiry, mut given) = (args.key()?, expiry(args, unit, i64::MIN), [false; 4]);
+    let key = args.key()?;
+    let expiry = expiry(args, unit, i64::MIN);
+    let mut given = [false; 4];
     while let Some(word) = args.word() {
         let known = ["nx", "xx", "gt", "lt"].iter().position(|known| *known == word.lower);
         given[known.ok_or_else(|| error(format_args!("Unsupported option {}", word.original)))?] = true;
@@ -104,7 +108,8 @@ pub(crate) fn expire(args: &mut Args<'_>, unit: ExpiryUnit) -> Outcome<Plan> {
     if gt && lt {
         return Err(error("GT and LT options at the same time are not compatible"));
     }
-    let (if_expires, if_later) = ((nx || xx).then_some(xx), (gt || lt).then_some(gt));
+    let if_expires = (nx || xx).then_some(xx);
+    let if_later = (gt || lt).then_some(gt);
     Ok(Plan::write(key, Command::Expire { expiry: expiry?, if_expires, if_later }, passthrough))
 }
 

@@ -109,7 +109,8 @@ pub(crate) fn sintercard(args: &mut Args<'_>) -> Outcome<Plan> {
     if count > args.arguments.len() {
         return Err(error("Number of keys can't be greater than number of args"));
     }
-    let (keys, mut operation) = (keys(args, count)?, SetOperation::IntersectionSize(usize::MAX));
+    let keys = keys(args, count)?;
+    let mut operation = SetOperation::IntersectionSize(usize::MAX);
     while let Some(word) = args.word() {
         if word.lower != "limit" {
             return Err(syntax());

@@ -13,8 +13,12 @@ use crate::sorted::parse_lenient_score;
 use crate::unsupported::unsupported;
 
 pub(crate) fn sort(args: &mut Args<'_>) -> Outcome<Plan> {
-    let (key, mut offset, mut limit) = (args.key()?, 0, usize::MAX);
-    let (mut is_descending, mut is_alphabetic, mut keeps_order) = (false, false, false);
+    let key = args.key()?;
+    let mut offset = 0;
+    let mut limit = usize::MAX;
+    let mut is_descending = false;
+    let mut is_alphabetic = false;
+    let mut keeps_order = false;
     let mut has_get = false;
     while let Some(word) = args.word() {
         match (&*word.lower, args.arguments.len()) {

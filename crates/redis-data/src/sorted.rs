@@ -115,14 +115,16 @@ fn with_set<T>(entry: Option<&Entry>, compute: impl Fn(&SortedSet) -> T) -> Outc
 /// Plans `ZADD`, or `ZINCRBY` if `is_increment` is set.
 pub(crate) fn zadd(args: &mut Args<'_>, is_increment: bool) -> Outcome<Plan> {
     const OPTIONS: [&str; 6] = ["nx", "xx", "gt", "lt", "ch", "incr"];
-    let (key, mut given) = (args.key()?, [false, false, false, false, false, is_increment]);
+    let key = args.key()?;
+    let mut given = [false, false, false, false, false, is_increment];
     let option =
         |word: &Bytes| OPTIONS.iter().position(|option| word.eq_ignore_ascii_case(option.as_bytes()));
     while let Some(index) = args.arguments.as_slice().first().and_then(option) {
         given[index] = true;
         args.arguments.next();
     }
-    let ([nx, xx, gt, lt, count_changed, incr], words) = (given, args.arguments.len());
+    let [nx, xx, gt, lt, count_changed, incr] = given;
+    let words = args.arguments.len();
     if words == 0 || !words.is_multiple_of(2) {
         return Err(syntax());
     }
@@ -153,19 +155,22 @@ pub(crate) fn zadd(args: &mut Args<'_>, is_increment: bool) -> Outcome<Plan> {
 
 /// Plans `ZCOUNT` or `ZLEXCOUNT`.
 pub(crate) fn zcount(args: &mut Args<'_>, by: RangeBy) -> Outcome<Plan> {
-    let (key, range) = (args.key()?, by.parse(&args.bytes()?, &args.bytes()?)?);
+    let key = args.key()?;
+    let range = by.parse(&args.bytes()?, &args.bytes()?)?;
     Ok(read(key, move |set| set.count(&range).into()))
 }
 
 /// Plans `ZREMRANGEBYRANK`, `ZREMRANGEBYSCORE` or `ZREMRANGEBYLEX`.
 pub(crate) fn zremrange(args: &mut Args<'_>, by: RangeBy) -> Outcome<Plan> {
-    let (key, range) = (args.key()?, by.parse(&args.bytes()?, &args.bytes()?)?);
+    let key = args.key()?;
+    let range = by.parse(&args.bytes()?, &args.bytes()?)?;
     Ok(Plan::write(key, Command::RemoveScoreRange(range), passthrough))
 }
 
 /// Plans `ZRANK`, or `ZREVRANK` if `is_reversed` is set.
 pub(crate) fn zrank(args: &mut Args<'_>, is_reversed: bool) -> Outcome<Plan> {
-    let (key, member) = (args.key()?, args.bytes()?);
+    let key = args.key()?;
+    let member = args.bytes()?;
     let has_score = match args.word() {
         _ if args.arguments.len() > 0 => return Err(arity(args.name)),
         Some(word) if word.lower != "withscore" => return Err(syntax()),
@@ -182,12 +187,15 @@ pub(crate) fn zrank(args: &mut Args<'_>, is_reversed: bool) -> Outcome<Plan> {
 
 /// Plans `ZRANGE`, or one of its older forms, whose name fixes the type of range and whether it is reversed.
 pub(crate) fn zrange(args: &mut Args<'_>, fixed: Option<(RangeBy, bool)>) -> Outcome<Plan> {
-    let (key, selection) = (args.key()?, parse_selection(args, fixed)?);
+    let key = args.key()?;
+    let selection = parse_selection(args, fixed)?;
     Ok(Plan::read(key, Query::range(selection)))
 }
 
 pub(crate) fn zrangestore(args: &mut Args<'_>) -> Outcome<Derived> {
-    let (destination, source, selection) = (args.key()?, args.key()?, parse_selection(args, None)?);
+    let destination = args.key()?;
+    let source = args.key()?;
+    let selection = parse_selection(args, None)?;
     Derived::new(args, Some(destination), vec![source], move |entries| {
         let members = with_set(entries[0], |set| selection.members(set))?;
         Ok(Effect::store(members.len(), Value::SortedSet(members.into_iter().collect())))
@@ -219,9 +227,12 @@ impl Selection {
 }
 
 fn parse_selection(args: &mut Args<'_>, fixed: Option<(RangeBy, bool)>) -> Outcome<Selection> {
-    let (first, second) = (args.bytes()?, args.bytes()?);
-    let ((mut by, mut is_reversed), mut has_scores) = (fixed.unzip(), false);
-    let (mut offset, mut limit) = (0, -1);
+    let first = args.bytes()?;
+    let second = args.bytes()?;
+    let (mut by, mut is_reversed) = fixed.unzip();
+    let mut has_scores = false;
+    let mut offset = 0;
+    let mut limit = -1;
     while let Some(word) = args.word() {
         match &*word.lower {
             "withscores" if args.name != "zrangestore" => has_scores = true,
@@ -232,7 +243,8 @@ fn parse_selection(args: &mut Args<'_>, fixed: Option<(RangeBy, bool)>) -> Outco
             _ => return Err(syntax()),
         }
     }
-    let (by, is_reversed) = (by.unwrap_or(RangeBy::Rank), is_reversed.unwrap_or(false));
+    let by = by.unwrap_or(RangeBy::Rank);
+    let is_reversed = is_reversed.unwrap_or(false);
     let range = match by {
         RangeBy::Rank if limit != -1 => {
             return Err(error(
@@ -288,7 +300,8 @@ pub(crate) fn zmpop(args: &mut Args<'_>) -> Outcome<Plan> {
 }
 
 pub(crate) fn zscan(args: &mut Args<'_>) -> Outcome<Plan> {
-    let (key, pattern) = (args.key()?, args.scan()?.1.pattern);
+    let key = args.key()?;
+    let pattern = args.scan()?.1.pattern;
     // A scan returns scores as strings in RESP3 too.
     let text = |score: Score| match Reply::double(score.get()) {
         Reply::Double(text) => Reply::bulk(text),
@@ -303,7 +316,8 @@ pub(crate) fn zscan(args: &mut Args<'_>) -> Outcome<Plan> {
 }
 
 pub(crate) fn zrandmember(args: &mut Args<'_>) -> Outcome<Plan> {
-    let (key, (count, has_scores)) = (args.key()?, parse_sample(args, "withscores")?);
+    let key = args.key()?;
+    let (count, has_scores) = parse_sample(args, "withscores")?;
     Ok(read(key, move |set| {
         let mut members =
             sample(set.len(), count.unwrap_or(1)).into_iter().filter_map(|index| set.member_at(index));

@@ -74,7 +74,8 @@ fn combine(
         // Redis starts with the smallest source, and the order affects the rounding of a sum.
         order.sort_by_key(|index| length(entries[*index]));
     }
-    let (mut cursors, mut heads) = (Vec::<Cursor<'_>>::new(), BinaryHeap::<Reverse<Head>>::new());
+    let mut cursors = Vec::<Cursor<'_>>::new();
+    let mut heads = BinaryHeap::<Reverse<Head>>::new();
     // A command that repeats its only key has read it once, and also decodes it once.
     let address = |index: usize| entries[index].map(std::ptr::from_ref);
     for same in order.chunk_by(|one, next| address(*one) == address(*next)) {
@@ -87,8 +88,10 @@ fn combine(
     Ok(std::iter::from_fn(move || {
         loop {
             let lowest = &heads.peek()?.0;
-            let (name, is_in_first) = (lowest.name.clone(), lowest.cursor == 0);
-            let (mut total, mut sources) = (Score::default(), 0_usize);
+            let name = lowest.name.clone();
+            let is_in_first = lowest.cursor == 0;
+            let mut total = Score::default();
+            let mut sources = 0_usize;
             while heads.peek().is_some_and(|head| head.0.name == name) {
                 let Reverse(Head { cursor, score, .. }) = heads.pop()?;
                 heads.extend(cursors[cursor].advance(cursor));
@@ -120,7 +123,9 @@ pub(crate) fn zcombine(args: &mut Args<'_>, mut operation: SetOperation) -> Outc
     let count = usize::try_from(args.integer()?).ok().filter(|count| *count > 0);
     let count = count
         .ok_or_else(|| error(format_args!("at least 1 input key is needed for '{}' command", args.name)))?;
-    let (sources, mut weights, mut has_scores) = (args.keys(count)?, Vec::new(), false);
+    let sources = args.keys(count)?;
+    let mut weights = Vec::new();
+    let mut has_scores = false;
     let mut aggregate: Aggregate = |one, other| one + other;
     while let Some(word) = args.word() {
         match (&*word.lower, operation) {
@@ -163,7 +168,8 @@ pub(crate) fn zcombine(args: &mut Args<'_>, mut operation: SetOperation) -> Outc
 
 /// Plans `SINTERSTORE`, `SUNIONSTORE` or `SDIFFSTORE`.
 pub(crate) fn store_sets(args: &mut Args<'_>, operation: SetOperation) -> Outcome<Derived> {
-    let (destination, sources) = (args.key()?, args.keys(args.arguments.len())?);
+    let destination = args.key()?;
+    let sources = args.keys(args.arguments.len())?;
     Derived::new(args, Some(destination), sources, move |entries| {
         // These commands do not accept sorted sets.
         for entry in entries {

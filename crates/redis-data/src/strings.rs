@@ -42,7 +42,9 @@ pub(crate) fn strlen(args: &mut Args<'_>) -> Outcome<Plan> {
 }
 
 pub(crate) fn getrange(args: &mut Args<'_>) -> Outcome<Plan> {
-    let (key, first, last) = (args.key()?, args.integer()?, args.integer()?);
+    let key = args.key()?;
+    let first = args.integer()?;
+    let last = args.integer()?;
     let query = Query::summary(move |found| {
         let bytes = string(found)?.filter(|_| !(last < first && first < 0)).unwrap_or_default();
         let from_front = |at: i64| if at < 0 { (at + bytes.len() as i64).max(0) } else { at } as usize;
@@ -53,7 +55,8 @@ pub(crate) fn getrange(args: &mut Args<'_>) -> Outcome<Plan> {
 }
 
 pub(crate) fn set(args: &mut Args<'_>) -> Outcome<Plan> {
-    let (key, content) = (args.key()?, content(args)?);
+    let key = args.key()?;
+    let content = content(args)?;
     Ok(Plan::write(key, set_command(args, content)?, |reply| match passthrough(reply) {
         Reply::Integer(0) => Reply::Null,
         Reply::Integer(_) => Reply::OK,
@@ -63,9 +66,12 @@ pub(crate) fn set(args: &mut Args<'_>) -> Outcome<Plan> {
 
 /// Parses the options of `SET` or `MSETEX`.
 fn set_command(args: &mut Args<'_>, content: Content) -> Outcome<Command> {
-    let (mut if_exists, mut expected, mut return_previous) = (None, None, false);
+    let mut if_exists = None;
+    let mut expected = None;
+    let mut return_previous = false;
     // As in Redis, an option may be repeated, and a syntax error takes precedence over an invalid time.
-    let (mut keeps_ttl, mut ttl) = (false, None::<(ExpiryUnit, Bytes)>);
+    let mut keeps_ttl = false;
+    let mut ttl = None::<(ExpiryUnit, Bytes)>;
     while let Some(word) = args.word() {
         match (&*word.lower, ExpiryUnit::from_keyword(&word.lower)) {
             ("nx", _) if if_exists != Some(true) && expected.is_none() => if_exists = Some(false),
@@ -95,13 +101,15 @@ fn set_command(args: &mut Args<'_>, content: Content) -> Outcome<Command> {
 }
 
 pub(crate) fn setex(args: &mut Args<'_>, unit: ExpiryUnit) -> Outcome<Plan> {
-    let (key, expiry) = (args.key()?, expiry(args, unit, 1)?);
+    let key = args.key()?;
+    let expiry = expiry(args, unit, 1)?;
     Ok(Plan::write(key, Command::set(content(args)?, expiry), as_ok))
 }
 
 /// Builds the execution plan of a Redis `SETNX` or `GETSET` command.
 pub(crate) fn set_with(args: &mut Args<'_>, if_exists: Option<bool>, return_previous: bool) -> Outcome<Plan> {
-    let (key, content) = (args.key()?, content(args)?);
+    let key = args.key()?;
+    let content = content(args)?;
     Ok(Plan::write(
         key,
         Command::Set { content, expiry: Some(Expiry::BucketDefault), if_exists, return_previous },
@@ -118,7 +126,8 @@ pub(crate) fn mset(args: &mut Args<'_>) -> Outcome<Plan> {
 
 /// Parses `count` pairs of a key and a value, whose keys must be the same. Returns the last pair.
 fn last_pair(args: &mut Args<'_>, count: usize) -> Outcome<(Key, Content)> {
-    let (mut keys, mut last) = (Vec::new(), Bytes::new());
+    let mut keys = Vec::new();
+    let mut last = Bytes::new();
     for _ in 0..count {
         keys.push(args.key()?);
         last = args.bytes()?;
@@ -140,7 +149,8 @@ pub(crate) fn msetex(args: &mut Args<'_>) -> Outcome<Plan> {
 }
 
 pub(crate) fn delex(args: &mut Args<'_>) -> Outcome<Derived> {
-    let (key, word) = (args.key()?, args.word());
+    let key = args.key()?;
+    let word = args.word();
     let condition = match (word.as_ref().map(|word| &*word.lower), args.arguments.len()) {
         (None, _) => None,
         (Some(option @ ("ifeq" | "ifne")), 1) => Some((option == "ifeq", args.bytes()?)),
@@ -167,7 +177,8 @@ pub(crate) fn getex(args: &mut Args<'_>) -> Outcome<Plan> {
     if args.arguments.len() == 1 {
         return get(args);
     }
-    let (key, word) = (args.key()?, args.word().ok_or_else(syntax)?);
+    let key = args.key()?;
+    let word = args.word().ok_or_else(syntax)?;
     let new_expiry = match (ExpiryUnit::from_keyword(&word.lower), args.arguments.len()) {
         (Some(unit), 1) => expiry(args, unit, 1)?,
         (None, 0) if word.lower == "persist" => Expiry::Never,

@@ -106,13 +106,16 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 /// Copies a session's state to its entry. `memory_bytes` is the memory of its requests and replies, if it is known.
 pub(crate) fn update(session: &Session, memory_bytes: Option<usize>) {
     let Some(Registration(_, client)) = &session.registration else { return };
-    let (mut details, state) = (lock(&client.details), &session.state);
+    let mut details = lock(&client.details);
+    let state = &session.state;
     if details.user != session.user() || details.name != state.name || details.library != state.library {
-        (details.user, details.name, details.library) =
-            (session.user().to_owned(), state.name.clone(), state.library.clone());
+        details.user = session.user().to_owned();
+        details.name = state.name.clone();
+        details.library = state.library.clone();
     }
-    (details.version, details.database, details.command) =
-        (state.version, state.database, session.last_command);
+    details.version = state.version;
+    details.database = state.database;
+    details.command = session.last_command;
     details.multi = state.multi.as_ref().map(|multi| (multi.commands.len(), multi.memory));
     details.is_watching = state.watch.is_some();
     details.memory_bytes = memory_bytes.unwrap_or(details.memory_bytes);
@@ -134,7 +137,8 @@ impl Client {
         let details = lock(&self.details);
         let Details { user, name, library: [library, release], database, command, memory_bytes, .. } =
             &*details;
-        let (age, idle) = (self.started_at.elapsed().as_secs(), self.activity.idle_us() / 1_000_000);
+        let age = self.started_at.elapsed().as_secs();
+        let idle = self.activity.idle_us() / 1_000_000;
         let flags = [
             ('P', details.inbox.is_some()),
             ('x', details.multi.is_some()),
@@ -145,8 +149,9 @@ impl Client {
         let [channels, patterns, shard_channels] = details.subscriptions;
         let (multi, multi_bytes) = details.multi.map_or((-1, 0), |(count, bytes)| (count as i64, bytes));
         let (messages, message_bytes) = details.inbox.as_deref().map_or((0, 0), Inbox::waiting);
-        let (watch, version, total) =
-            (u8::from(details.is_watching), details.version as u8, memory_bytes + message_bytes);
+        let watch = u8::from(details.is_watching);
+        let version = details.version as u8;
+        let total = memory_bytes + message_bytes;
         format!(
             "id={id} addr={peer} laddr={local_addr} fd={fd} name={name} age={age} idle={idle} flags={flags} \
              db={database} sub={channels} psub={patterns} ssub={shard_channels} multi={multi} watch={watch} qbuf=0 \
@@ -228,7 +233,8 @@ pub(crate) fn kill(args: &mut Args<'_>) -> Outcome {
     }
     session.is_closing |= session.is_killed();
     if count > 0 {
-        let (user, peer) = (session.user(), session.peer.ip());
+        let user = session.user();
+        let peer = session.peer.ip();
         tracing::info!(target: AUDIT_TARGET, user, %peer, count, "audit: Redis connections killed");
     }
     match (is_by_address, count) {

@@ -74,7 +74,8 @@ pub(crate) fn cluster(args: &mut Args<'_>) -> Outcome<Plan> {
         coded("CLUSTERDOWN", "this node cannot serve requests, and knows no node that can; ask another node")
     })?;
     let preferred = topology.preferred();
-    let (map, has_tls) = (slot_map(&preferred), args.session.server.has_tls);
+    let map = slot_map(&preferred);
+    let has_tls = args.session.server.has_tls;
     let nodes = std::iter::once(&topology.local).chain(&topology.others);
     Ok(Plan::Done(match (&*word.lower, args.arguments.len()) {
         ("slots", 0) => Reply::Array(map.iter().map(describe_range).collect()),
@@ -97,7 +98,8 @@ pub(crate) fn cluster(args: &mut Args<'_>) -> Outcome<Plan> {
 
 /// Returns an element of the reply to `CLUSTER SLOTS`.
 fn describe_range(SlotRange { slots, node }: &SlotRange<'_>) -> Reply {
-    let (HostPort { host, port }, [start, end]) = (&node.address, bounds(slots));
+    let HostPort { host, port } = &node.address;
+    let [start, end] = bounds(slots);
     let id = Reply::bulk(node.redis_id());
     let master = vec![Reply::bulk(host.clone()), Reply::Integer((*port).into()), id, Reply::Map(Vec::new())];
     Reply::Array(vec![start, end, Reply::Array(master)])
@@ -105,7 +107,8 @@ fn describe_range(SlotRange { slots, node }: &SlotRange<'_>) -> Reply {
 
 /// Returns an element of the reply to `CLUSTER SHARDS`.
 fn describe_shard(map: &[SlotRange<'_>], node: &Node, has_tls: bool) -> Reply {
-    let (host, port) = (Reply::bulk(node.address.host.clone()), Reply::Integer(node.address.port.into()));
+    let host = Reply::bulk(node.address.host.clone());
+    let port = Reply::Integer(node.address.port.into());
     let fields = [
         ("id", Reply::bulk(node.redis_id())),
         ("port", port.clone()),
@@ -125,8 +128,8 @@ fn describe_shard(map: &[SlotRange<'_>], node: &Node, has_tls: bool) -> Reply {
 
 /// Returns a line of the reply to `CLUSTER NODES`.
 fn describe_node(map: &[SlotRange<'_>], node: &Node, local: &Node) -> String {
-    let (HostPort { host, port }, flags) =
-        (&node.address, if node.id == local.id { "myself,master" } else { "master" });
+    let HostPort { host, port } = &node.address;
+    let flags = if node.id == local.id { "myself,master" } else { "master" };
     let line = format!("{} {host}:{port}@0 {flags} - 0 0 0 connected", node.redis_id());
     let ranges = slots_of(map, node).map(|slots| format!(" {}-{}", slots.start(), slots.end()));
     ranges.fold(line, |line, range| line + &range) + "\n"
@@ -152,7 +155,8 @@ mod tests {
             assert_eq!(owners.len(), 16_384);
             owners
         };
-        let (before, after) = (owners(&[&one, &two, &three]), owners(&[&one, &two]));
+        let before = owners(&[&one, &two, &three]);
+        let after = owners(&[&one, &two]);
         assert!((4_500..6_500).contains(&before.iter().filter(|owner| **owner == three.id).count()));
         assert!(before.iter().zip(&after).all(|(old, new)| old == new || *old == three.id));
     }

@@ -218,7 +218,9 @@ impl Connection {
         // All buffered requests were sent before this point, so none follows the acknowledgment of newer patterns.
         self.session.key_types = KeyTypes::current(&self.session.server);
         let shared = &self.session.server.handle.shared;
-        let (max_argument_bytes, mut batch, mut reads) = (shared.max_value_bytes, Batch::default(), 0);
+        let max_argument_bytes = shared.max_value_bytes;
+        let mut batch = Batch::default();
+        let mut reads = 0;
         let mut parsed_bytes = 0;
         let max_reads = self.max_reads();
         while reads < max_reads
@@ -325,7 +327,8 @@ impl Connection {
     /// Counts the connection toward the connection limit once the client may run commands. Returns an error
     /// and ends the connection if the limit is reached.
     fn count_connection(&mut self) -> Outcome<()> {
-        let (activity, session) = (self.connection_permit.activity(), &mut self.session);
+        let activity = self.connection_permit.activity();
+        let session = &mut self.session;
         if activity.is_authenticated() || session.authorize(Permission::Cluster(Role::Read)).is_err() {
             return Ok(());
         }
@@ -414,12 +417,14 @@ impl Connection {
         // A client retries a whole pipeline, and the pipeline's other batches may contain writes.
         let has_more = !self.input.is_empty() || self.parser.memory() > 0;
         let mut is_split = std::mem::replace(&mut self.had_more, has_more) || has_more;
-        let (started_at, barrier) = (Instant::now(), units.last().and_then(Unit::name_after_batch));
+        let started_at = Instant::now();
+        let barrier = units.last().and_then(Unit::name_after_batch);
         let is_complete = self.run_concurrently(&mut units).await;
         let batch_bytes = self.memory.bytes().saturating_sub(self.input_bytes);
         let mut finished = Vec::with_capacity(units.len());
         // The number of unfinished units in the current slice, and the memory of the batch with that slice.
-        let (mut slice_units, mut slice_bytes) = (if is_complete { units.len() } else { 0 }, batch_bytes);
+        let mut slice_units = if is_complete { units.len() } else { 0 };
+        let mut slice_bytes = batch_bytes;
         let mut units = units.into_iter();
         loop {
             if slice_units == 0 && units.as_slice().first().is_some_and(Unit::is_pending) {
@@ -461,8 +466,9 @@ impl Connection {
 
     /// Runs the steps of `units` up to the first barrier. Returns `false` if it paused, because the replies are too large.
     async fn run_concurrently(&mut self, units: &mut [Unit]) -> bool {
-        let (mut groups, mut reads, request_bytes) =
-            (Vec::with_capacity(units.len()), 0, self.memory.bytes());
+        let mut groups = Vec::with_capacity(units.len());
+        let mut reads = 0;
+        let request_bytes = self.memory.bytes();
         let mut has_several_readers = false;
         for unit in units.iter_mut().filter(|unit| !unit.runs_alone()) {
             let own_reads = unit.reads();
@@ -556,8 +562,8 @@ impl Connection {
                 return Ok(());
             }
         }
-        let ((mut reader, mut writer), mut may_read) =
-            (tokio::io::split(stream), !self.session.is_unauthenticated());
+        let (mut reader, mut writer) = tokio::io::split(stream);
+        let mut may_read = !self.session.is_unauthenticated();
         let activity = Arc::clone(self.connection_permit.activity());
         let progress = Notify::new();
         self.memory.set_has_written(self.batch_state.has_written);

@@ -22,7 +22,8 @@ pub(crate) fn plan_derived(session: &Session, derived: Derived, words: Vec<Bytes
     match derived.only_key().cloned() {
         Some(key) if derived.destination.is_none() => Plan::read(key, derived.into_query()),
         Some(key) if !is_in_script => {
-            let (source, keys) = (Bytes::from_static(RUN_ARGUMENTS), vec![Bytes::copy_from_slice(key.key())]);
+            let source = Bytes::from_static(RUN_ARGUMENTS);
+            let keys = vec![Bytes::copy_from_slice(key.key())];
             let script = Script {
                 program: Program::Lua { source, keys, arguments: words },
                 is_resp3: session.state.version == Version::Resp3,
@@ -35,7 +36,8 @@ pub(crate) fn plan_derived(session: &Session, derived: Derived, words: Vec<Bytes
 }
 
 pub(crate) fn rename(args: &mut Args<'_>) -> Outcome<Plan> {
-    let (old, new) = (args.key()?, args.key()?);
+    let old = args.key()?;
+    let new = args.key()?;
     Ok(match old == new {
         true => Plan::read(
             old,
@@ -60,13 +62,16 @@ pub(crate) fn flush(args: &mut Args<'_>, is_all: bool) -> Outcome<Plan> {
     if args.word().is_some_and(|word| !matches!(&*word.lower, "sync" | "async")) || args.arguments.len() > 0 {
         return Err(syntax());
     }
-    let (session, command) = (&mut *args.session, args.name);
+    let session = &mut *args.session;
+    let command = args.name;
     let buckets = if is_all { &DATABASES[..] } else { &DATABASES[session.state.database..][..1] };
     let allowed = buckets
         .iter()
         .try_for_each(|bucket| session.authorize(Permission::Bucket(Role::Write, Some(bucket.as_bytes()))));
     allowed.map_err(|auth_error| from_auth_error(session, command, &auth_error))?;
-    let (user, peer, database) = (session.user(), session.peer.ip(), session.bucket());
+    let user = session.user();
+    let peer = session.peer.ip();
+    let database = session.bucket();
     tracing::info!(target: AUDIT_TARGET, user, %peer, command, database, "audit: deletion of all keys requested");
     Ok(BarrierCommand::Flush(buckets).into())
 }

@@ -73,7 +73,8 @@ impl BatchTrace {
         slowest: Option<SlowestRequest>,
         barrier: Option<&'static str>,
     ) {
-        let (duration, shared) = (started_at.elapsed(), &session.server.handle.shared);
+        let duration = started_at.elapsed();
+        let shared = &session.server.handle.shared;
         let share = duration.as_nanos() as u64 / self.calls.len().max(1) as u64;
         for call in &self.calls {
             session.server.command_stats.record_call(call.spec.index(), call.outcome, share);
@@ -121,7 +122,8 @@ pub(crate) fn slowlog(args: &mut Args<'_>) -> Outcome<Plan> {
         ("reset", 0) => {
             let authorized = args.session.authorize(Permission::Cluster(Role::Admin));
             authorized.map_err(|denied| from_auth_error(args.session, "slowlog|reset", &denied))?;
-            let (user, peer) = (args.session.user(), args.session.peer.ip());
+            let user = args.session.user();
+            let peer = args.session.peer.ip();
             tracing::info!(target: AUDIT_TARGET, user, %peer, "audit: slow log cleared");
             args.session.server.handle.shared.slow_log.clear();
             Reply::OK
@@ -177,7 +179,8 @@ pub(crate) fn memory(args: &mut Args<'_>) -> Outcome<Plan> {
 
 /// Replies as Redis does while its latency monitor is disabled. Exporters send these commands with every scrape.
 pub(crate) fn latency(args: &mut Args<'_>) -> Outcome<Plan> {
-    let (word, names): (_, Vec<Bytes>) = (args.word().ok_or_else(syntax)?, args.rest());
+    let word = args.word().ok_or_else(syntax)?;
+    let names: Vec<Bytes> = args.rest();
     Ok(Plan::Done(match (&*word.lower, names.len()) {
         ("latest", 0) | ("history", 1) => Reply::Array(Vec::new()),
         ("histogram", _) => Reply::Map(Vec::new()),

@@ -191,7 +191,8 @@ impl<'a> Executor<'a> {
         let last_written: Vec<Key> =
             groups.iter().rev().filter_map(StepGroup::written_key).take(MAX_RECENT_WRITES).cloned().collect();
         let mut batches = combine(groups, self.server.handle.shared.max_value_bytes);
-        let (mut rest, mut is_complete) = (&mut batches[..], true);
+        let mut rest = &mut batches[..];
+        let mut is_complete = true;
         // Later rounds must not overtake a deferred step.
         while is_complete && let Some(round) = rest.first().map(|batch| batch.round) {
             let mut count = rest.partition_point(|batch| batch.round == round) as u64;
@@ -388,7 +389,9 @@ impl<'a> Executor<'a> {
         batch.bytes = entry.as_ref().map_or(0, |entry| entry.bytes);
         // The replies of a batch share the same buffer, so count it only once.
         let mut uncounted = batch.bytes;
-        let (mut permit, mut answered, mut progress) = (self.memory.permit(), 0, Progress::NOTHING_WRITTEN);
+        let mut permit = self.memory.permit();
+        let mut answered = 0;
+        let mut progress = Progress::NOTHING_WRITTEN;
         for step in &mut batch.steps[first..] {
             let reply = step.action.query().map_or(Reply::Null, |query| query.run(entry.as_ref()));
             let has_bytes = matches!(
@@ -418,7 +421,9 @@ impl<'a> Executor<'a> {
 
     async fn send_put(&self, batch: &mut KeyBatch<'_>) -> Result<Progress, RequestError> {
         debug_assert!(batch.steps.iter().all(|step| step.is_pending()), "a write runs once");
-        let (key, read_only, has_scripts) = (batch.key(), batch.steps[0].read_only, batch.has_scripts());
+        let key = batch.key();
+        let read_only = batch.steps[0].read_only;
+        let has_scripts = batch.has_scripts();
         let commands: Vec<&Command> = batch.commands().collect();
         // A write cannot run again if its reply gets no memory, so reserve the memory first.
         let mut permit = self.memory.permit();
@@ -468,7 +473,8 @@ impl<'a> Executor<'a> {
         for step in &mut batch.steps {
             if !self.memory.try_reserve(step.result_bytes()) {
                 self.server.handle.shared.rejections.record(Rejection::Memory, &self.handle.client_id);
-                (step.reply, step.messages) = (Some(reply_out_of_memory()), Bytes::new());
+                step.reply = Some(reply_out_of_memory());
+                step.messages = Bytes::new();
             }
         }
         Ok(Progress::Done { context })
@@ -493,10 +499,11 @@ impl<'a> Executor<'a> {
                 options.session.first().filter(|_| !matches!(commands, [Command::Set { .. }, ..])).cloned();
             let mut put =
                 ClientPut { change, context, read_options: options, ..ClientPut::new(key.clone(), None) };
-            (put.options.may_share_token, put.options.timeout_ms) = (true, attempts.timeout_ms);
+            put.options.may_share_token = true;
+            put.options.timeout_ms = attempts.timeout_ms;
             if let Some(version) = self.required_version() {
-                (put.precondition, put.covered_by) =
-                    (version.condition.clone(), Some(version.context.clone()));
+                put.precondition = version.condition.clone();
+                put.covered_by = Some(version.context.clone());
             }
             match requests::write(self.handle, put).await {
                 Err(RequestError::Put(error)) if error.retry_class() == RetryClass::Overloaded => {

@@ -55,7 +55,8 @@ pub(crate) fn auth(args: &mut Args<'_>) -> Outcome<Plan> {
 
 /// Authenticates the session from `AUTH` arguments. As over HTTP, the secret alone identifies the user.
 fn log_in(args: &mut Args<'_>, has_name: bool) -> Outcome<()> {
-    let (name, secret) = (has_name.then(|| args.bytes()).transpose()?, args.bytes()?);
+    let name = has_name.then(|| args.bytes()).transpose()?;
+    let secret = args.bytes()?;
     let auth_error = match (
         args.session.log_in(hash_secret(&String::from_utf8_lossy(&secret))),
         name.as_deref(),

@@ -78,7 +78,8 @@ fn join(fields: impl Iterator<Item = String>) -> String {
 
 fn command_fields(stats: &CommandStats) -> String {
     join(stats.commands().map(|(index, CommandCounts { calls, micros, failed, rejected })| {
-        let (name, per_call) = (CommandSpec::all()[index].name(), micros as f64 / calls.max(1) as f64);
+        let name = CommandSpec::all()[index].name();
+let per_call = micros as f64 / calls.max(1) as f64;
         format!(
             "cmdstat_{name}:calls={calls},usec={micros},usec_per_call={per_call:.2},rejected_calls={rejected},\
              failed_calls={failed}"
@@ -107,7 +108,8 @@ fn cpu_fields() -> String {
 fn stats_fields(server: &Server, error_replies: u64) -> String {
     let load = |count: &AtomicU64| count.load(Ordering::Relaxed);
     let shared = &server.handle.shared;
-    let (rejections, pubsub) = (&shared.rejections, shared.pubsub.stats());
+    let rejections = &shared.rejections;
+    let pubsub = shared.pubsub.stats();
     let fields = [
         ("total_connections_received", load(&server.connections)),
         ("total_commands_processed", load(&server.commands)),
@@ -131,7 +133,8 @@ fn stats_fields(server: &Server, error_replies: u64) -> String {
 /// Updates the rate of commands every second. Never completes.
 pub(crate) async fn measure_command_rate(server: Arc<Server>) {
     loop {
-        let (before, started_at) = (server.commands.load(Ordering::Relaxed), Instant::now());
+        let before = server.commands.load(Ordering::Relaxed);
+        let started_at = Instant::now();
         tokio::time::sleep(Duration::from_secs(1)).await;
         let rate =
             (server.commands.load(Ordering::Relaxed) - before) as f64 / started_at.elapsed().as_secs_f64();
@@ -141,14 +144,18 @@ pub(crate) async fn measure_command_rate(server: Arc<Server>) {
 
 /// Returns the name of each `INFO` section with its space-separated fields.
 fn sections(Session { server, local_addr, .. }: &Session) -> [(&'static str, String); 12] {
-    let (run_id, port, uptime, process) =
-        (server.run_id, local_addr.port(), server.started_at.elapsed().as_secs(), std::process::id());
+    let run_id = server.run_id;
+    let port = local_addr.port();
+    let uptime = server.started_at.elapsed().as_secs();
+    let process = std::process::id();
     let stats = server.handle.shared.stats().replica;
     let down = stats.members_down;
-    let (members, mode) = (server.handle.shared.members(), server.mode());
+    let members = server.handle.shared.members();
+    let mode = server.mode();
     let clients = server.handle.shared.open_connections.snapshot()[Interface::Redis as usize];
     let max_clients = server.handle.shared.connections.limit();
-    let (errors, days) = (server.command_stats.errors(), uptime / 86_400);
+    let errors = server.command_stats.errors();
+    let days = uptime / 86_400;
     [
         (
             "Server",

@@ -81,7 +81,9 @@ pub(crate) struct KeyBatch<'a> {
 
 impl<'a> KeyBatch<'a> {
     pub(crate) fn new(group: StepGroup<'a>, round: usize) -> Self {
-        let (name, is_fence, duration) = (group.name, group.is_fence, Duration::ZERO);
+        let name = group.name;
+        let is_fence = group.is_fence;
+        let duration = Duration::ZERO;
         let mut batch =
             Self { name, steps: Vec::new(), is_atomic: false, is_fence, round, duration, bytes: 0 };
         batch.append(group);
@@ -108,7 +110,8 @@ impl<'a> KeyBatch<'a> {
     /// Returns `true` if a group on the same key can share the get or put, given that a put is limited to about
     /// `max_bytes`.
     fn can_append(&self, group: &StepGroup<'_>, max_bytes: usize) -> bool {
-        let (last, next) = (&self.steps[self.steps.len() - 1], &group.steps[0]);
+        let last = &self.steps[self.steps.len() - 1];
+        let next = &group.steps[0];
         let is_full = self.steps.len() >= limits::MAX_COMMANDS;
         match (&last.action, &next.action) {
             (Action::Read(_), Action::Read(_)) => !is_full || group.is_atomic,
@@ -147,7 +150,10 @@ impl<'a> KeyBatch<'a> {
 
     /// Drops all replies and messages, so that the steps are pending again.
     pub(crate) fn drop_replies(&mut self) {
-        self.steps.iter_mut().for_each(|step| (step.reply, step.messages) = (None, Bytes::new()));
+        self.steps.iter_mut().for_each(|step| {
+            step.reply = None;
+            step.messages = Bytes::new();
+        });
     }
 
     /// Returns `true` if the batch changed nothing, and some of its commands may succeed by themselves.
@@ -174,7 +180,8 @@ pub(crate) fn combine(mut groups: Vec<StepGroup<'_>>, max_bytes: usize) -> Vec<K
         stage.sort_by(|one, other| one.key().cmp(other.key()));
     }
     let mut batches: Vec<KeyBatch<'_>> = Vec::with_capacity(groups.len());
-    let (mut first_round_of_stage, mut rounds) = (0, 0);
+    let mut first_round_of_stage = 0;
+    let mut rounds = 0;
     for group in groups {
         let previous = batches.last_mut().filter(|last| last.fence() == group.fence());
         if previous.is_none() {

@@ -73,7 +73,8 @@ impl Keyspace {
 pub(crate) async fn refresh(server: &Arc<Server>) {
     let mut updates = server.keyspace.sizes.subscribe();
     if let Ok(mut valid_until) = Arc::clone(&server.keyspace.valid_until).try_lock_owned() {
-        let (server, started_at) = (Arc::clone(server), Instant::now());
+        let server = Arc::clone(server);
+        let started_at = Instant::now();
         if started_at < *valid_until {
             return;
         }
@@ -96,8 +97,8 @@ pub(crate) async fn refresh(server: &Arc<Server>) {
 /// Estimates the contents of one database. Returns `None` if a quorum is unavailable.
 async fn estimate(server: &Server, bucket: &'static str) -> Option<DatabaseSize> {
     let (keys, fraction) = listing::sample(server, bucket, server.keyspace.min_pages).await?;
-    let (sampled, now_ms) =
-        (&keys[..keys.len().min(EXPIRY_SAMPLES)], server.handle.shared.clock.unix_time().as_millis() as u64);
+    let sampled = &keys[..keys.len().min(EXPIRY_SAMPLES)];
+    let now_ms = server.handle.shared.clock.unix_time().as_millis() as u64;
     let mut ttls = Vec::new();
     for chunk in sampled.chunks(CONCURRENT_GETS) {
         let expiries = try_join_all(chunk.iter().map(|key| expiry(server, key))).await.ok()?;

@@ -68,7 +68,8 @@ pub async fn serve(
     stop: impl Future<Output = ()>,
 ) {
     let stopping = watch::Sender::new(());
-    let (broker, mut stopped) = (Arc::clone(&server.handle.shared.pubsub), stopping.subscribe());
+    let broker = Arc::clone(&server.handle.shared.pubsub);
+    let mut stopped = stopping.subscribe();
     let measuring = info::measure_command_rate(Arc::clone(&server));
     workers.spawn_client(async move {
         tokio::select! {
@@ -105,8 +106,8 @@ impl Port {
     async fn run(&self, mut listener: TcpListener) {
         let shared = &self.server.handle.shared;
         warm_up(shared).await;
-        let (mut monitor, mut timer) =
-            (Monitor::default(), gramme_runtime::clock::interval(failover::POLL_INTERVAL));
+        let mut monitor = Monitor::default();
+        let mut timer = gramme_runtime::clock::interval(failover::POLL_INTERVAL);
         loop {
             tokio::select! {
                 () = self.accept(&listener) => {}
@@ -159,7 +160,8 @@ impl Port {
             let mut session = Session::new(&self.server, peer, local_addr);
             session.registration =
                 Some(Registration::new(&session, stream.as_raw_fd(), Arc::clone(permit.activity())));
-            let (tls, closing) = (self.tls.clone(), self.closing.subscribe());
+            let tls = self.tls.clone();
+            let closing = self.closing.subscribe();
             let pause_signal = Arc::clone(&self.server.handle.shared.pause_signal);
             self.workers.spawn_client(async move {
                 let open = sockets::open(stream, tls.as_deref(), PLAINTEXT_ERROR_REPLY, pause_signal);

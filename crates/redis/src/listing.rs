@@ -97,7 +97,8 @@ impl Pages {
 
     /// Removes the keys at and after the [cursor](Self::reached), where the listing is incomplete.
     fn retain_complete(&self, keys: &mut Vec<Key>) {
-        let (next, partitioner) = (self.reached(), Partitioner::new(self.handle.shared.ring.placement_key));
+        let next = self.reached();
+        let partitioner = Partitioner::new(self.handle.shared.ring.placement_key);
         keys.retain(|key| {
             next.is_none_or(|next| partitioner.hash(key.partition_key()).0 >> CURSOR_SHIFT < next)
         });
@@ -146,8 +147,8 @@ pub(crate) async fn sample(
     min_pages: usize,
 ) -> Option<(Vec<Key>, f64)> {
     let patterns = server.handle.shared.strict_keys()?;
-    let (mut pages, mut keys) =
-        (Pages::new(server.internal_handle.clone(), patterns, Some(bucket), 0), Vec::new());
+    let mut pages = Pages::new(server.internal_handle.clone(), patterns, Some(bucket), 0);
+    let mut keys = Vec::new();
     for _ in 0..(min_pages + SAMPLE_PAGES) * pages.next.len() {
         if keys.len() >= SAMPLE_KEYS && pages.reached() != Some(0) {
             break;
@@ -185,14 +186,16 @@ impl Executor<'_> {
             BarrierCommand::Derive(derived) => self.derive(derived).await,
             BarrierCommand::Scan { bucket, cursor, options } => self.scan(bucket, cursor, options).await,
             BarrierCommand::Keys(bucket, pattern) => {
-                let (mut pages, mut names) = (self.list(Some(bucket), 0)?, Vec::new());
+                let mut pages = self.list(Some(bucket), 0)?;
+                let mut names = Vec::new();
                 while let Some(keys) = self.read_reserved(&mut pages, &pattern).await? {
                     names.extend(matching_names(&keys, &pattern));
                 }
                 Ok(Reply::Array(names))
             }
             BarrierCommand::DbSize(bucket) => {
-                let (mut pages, mut count) = (self.list(Some(bucket), 0)?, 0);
+                let mut pages = self.list(Some(bucket), 0)?;
+                let mut count = 0;
                 while let Some(keys) = pages.read().await? {
                     count += keys.len();
                 }
@@ -224,7 +227,9 @@ impl Executor<'_> {
         let first = cursor.checked_mul(1 << CURSOR_SHIFT).ok_or_else(|| error("invalid cursor"))?;
         let count = options.count.min(MAX_PAGE_ROWS);
         let mut pages = Pages { limit: count.max(MIN_PAGE_ROWS), ..self.list(Some(bucket), first)? };
-        let (mut keys, mut read, max_pages) = (Vec::new(), 0, MAX_SCAN_PAGES * pages.next.len());
+        let mut keys = Vec::new();
+        let mut read = 0;
+        let max_pages = MAX_SCAN_PAGES * pages.next.len();
         while (pages.reached() == Some(cursor) || keys.len() < count && read < max_pages)
             && let Some(page) = self.read_reserved(&mut pages, &options.pattern).await?
         {

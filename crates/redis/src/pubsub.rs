@@ -55,7 +55,8 @@ impl From<PubSubCommand> for Plan {
 }
 
 pub(crate) fn publish(args: &mut Args<'_>, is_sharded: bool) -> Outcome<Plan> {
-    let (channel, payload) = (args.bytes()?, args.bytes()?);
+    let channel = args.bytes()?;
+    let payload = args.bytes()?;
     // Clients connect to the address in such a message, and send their secret to it.
     if channel == SWITCH_MASTER_CHANNEL {
         let text = format!("only nodes can publish to {SWITCH_MASTER_CHANNEL}; nothing was published");
@@ -168,8 +169,10 @@ impl PubSubCommand {
 }
 
 async fn count(session: &Session, filter: SubscriptionFilter, memory: &mut Reservation) -> Outcome {
-    let (shared, peer) = (&session.server.handle.shared, session.peer.ip());
-    let (kind, names) = (filter.kind, filter.names.clone());
+    let shared = &session.server.handle.shared;
+    let peer = session.peer.ip();
+    let kind = filter.kind;
+    let names = filter.names.clone();
     let counts =
         shared.pubsub.count(filter).await.map_err(|limit| too_large(&session.server, &peer, limit))?;
     let reply = if kind == Pattern {

@@ -97,7 +97,8 @@ pub(crate) fn is_listening(session: &Session) -> bool {
 
 /// Encodes a `+switch-master` message for each master name that the client may use.
 pub(crate) fn switch_master(session: &Session) -> Vec<u8> {
-    let (topology, mut out) = (Topology::current(session), Vec::new());
+    let topology = Topology::current(session);
+    let mut out = Vec::new();
     let Some(Node { address: new, .. }) = topology.as_ref().and_then(Topology::master) else { return out };
     let old = advertised_address(&session.server.failovers.borrow()).unwrap_or_else(|| new.clone());
     let names: BTreeSet<&String> =

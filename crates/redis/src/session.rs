@@ -296,7 +296,8 @@ impl Caller for Session {
     }
 
     fn clock(&self) -> Clock {
-        let (clock, script_time_ms) = (self.server.handle.shared.clock.clone(), self.script_time_ms);
+        let clock = self.server.handle.shared.clock.clone();
+        let script_time_ms = self.script_time_ms;
         Box::new(move || script_time_ms.unwrap_or_else(|| clock.unix_time().as_millis() as u64))
     }
 
@@ -314,7 +315,8 @@ impl Caller for Session {
         }
         let (command, is_first) = self.server.unsupported.record(name, is_known);
         if is_first {
-            let (peer, user) = (self.peer, self.user());
+            let peer = self.peer;
+            let user = self.user();
             tracing::warn!(%command, %peer, user, "a client sent an unsupported Redis command; later calls are only counted");
         }
         self.server.handle.shared.metrics.record_unsupported_command(command);

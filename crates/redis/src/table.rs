@@ -255,7 +255,8 @@ impl CommandSpec {
 }
 
 fn command(args: &mut Args<'_>) -> Outcome<Plan> {
-    let (word, words) = (args.word(), args.rest());
+    let word = args.word();
+    let words = args.rest();
     Ok(Plan::Done(match (word.as_ref().map_or("info", |word| &word.lower), words.len()) {
         ("info", 0) => Reply::Array(COMMANDS.iter().map(CommandSpec::describe).collect()),
         ("info", ..1_000) => Reply::Array(

@@ -89,7 +89,8 @@ pub(crate) struct Topology {
 impl Topology {
     /// Returns the nodes for the client of `session`, or `None` if this node cannot serve any database.
     pub(crate) fn current(session: &Session) -> Option<Self> {
-        let (routes, shared) = (usable_routes(&session.server)?, &session.server.handle.shared);
+        let routes = usable_routes(&session.server)?;
+        let shared = &session.server.handle.shared;
         let is_serving = shared.strict_keys().is_some() && !shared.stopping.load(Ordering::Acquire);
         let addressing = Addressing::of(session, &NodeInfo::from_metadata(routes.local.metadata.clone()));
         Some(Self::new(&routes, addressing, session.local_addr, is_serving))
@@ -148,7 +149,8 @@ mod tests {
     /// Returns the topology at node 2 of three, for a client that has connected to `10.0.0.2:6379`.
     fn topology(urls: [&str; 3], health: [bool; 3], addressing: Addressing<'_>) -> Topology {
         let route = |at: usize| {
-            let (redis, direct_redis) = (urls[at].to_owned(), format!("direct{}:6379", at + 1));
+            let redis = urls[at].to_owned();
+            let direct_redis = format!("direct{}:6379", at + 1);
             let metadata = NodeInfo { redis, direct_redis, ..NodeInfo::default() }.to_metadata();
             ClientRoute { node: NodeId(at as u64 + 1), is_healthy: health[at], metadata }
         };

@@ -90,7 +90,8 @@ pub(crate) fn discard(args: &mut Args<'_>) -> Outcome<Plan> {
 
 /// Discards the open block, and returns the error for an `EXEC` with arguments.
 pub(crate) fn reject_exec(session: &mut Session) -> Reply {
-    (session.state.multi, session.state.watch) = (None, None);
+    session.state.multi = None;
+    session.state.watch = None;
     coded("EXECABORT", "Transaction discarded because of: wrong number of arguments for 'exec' command")
 }
 
@@ -105,7 +106,8 @@ pub(crate) fn watch(args: &mut Args<'_>) -> Outcome<Plan> {
     }
     // If this command fails, `EXEC` must not run unguarded.
     let earlier = args.session.state.watch.replace(Watch::Failed);
-    let (key, mut has_second_key) = (args.key()?, false);
+    let key = args.key()?;
+    let mut has_second_key = false;
     while args.arguments.len() > 0 {
         has_second_key |= args.key()? != key;
     }
@@ -136,7 +138,8 @@ fn second_key(session: &Session) -> Reply {
 pub(crate) async fn plan_exec(memory: &mut RequestMemory<'_>) -> Outcome<Work> {
     let state = &mut memory.session.state;
     debug_assert!(state.multi.is_some(), "the command table rejects `EXEC` without `MULTI`");
-    let (multi, watch) = (state.multi.take(), state.watch.take());
+    let multi = state.multi.take();
+    let watch = state.watch.take();
     let aborted = || coded("EXECABORT", "Transaction discarded because of previous errors.");
     let multi = multi.filter(|multi| !multi.has_failed).ok_or_else(aborted)?;
     // Commands such as `SELECT` take effect when they are planned, so they change a copy of the state.
@@ -263,7 +266,8 @@ impl Transaction {
 
     /// Returns `true` if the destination of a barrier is the source of a later one, or has steps after the next part.
     fn uses_result_too_late(&self) -> bool {
-        let (mut stored, mut latest) = (BTreeSet::<&Key>::new(), None::<&Key>);
+        let mut stored = BTreeSet::<&Key>::new();
+        let mut latest = None::<&Key>;
         for part in &self.parts {
             let sources = part.derived().into_iter().flat_map(|derived| &derived.sources);
             if part
@@ -369,14 +373,16 @@ impl Part {
         max_bytes: usize,
         to_script: &ToScript<'_>,
     ) -> Outcome<Self> {
-        let (mut calls, mut uses) =
-            (Vec::with_capacity(block.len()), BTreeMap::<Key, Vec<KeyUse<'_>>>::new());
+        let mut calls = Vec::with_capacity(block.len());
+        let mut uses = BTreeMap::<Key, Vec<KeyUse<'_>>>::new();
         // Position 0 is that of the write to `stored`.
         let mut position = 1;
         for QueuedCall { call, words } in block {
-            let (name, words) = (call.name(), &words[..]);
+            let name = call.name();
+            let words = &words[..];
             let plan = std::mem::replace(&mut call.plan, Reply::Null.into()).map_steps(|steps, fold| {
-                let (keys, count) = (steps.iter().map(|step| step.key.clone()).collect(), steps.len());
+                let keys = steps.iter().map(|step| step.key.clone()).collect();
+                let count = steps.len();
                 for (nth, step) in steps.into_iter().enumerate() {
                     let own = uses.entry(step.key.clone()).or_insert_with(|| Vec::with_capacity(1));
                     own.push(KeyUse { step, position, name, words, fold: fold.clone(), nth, count });
@@ -388,7 +394,8 @@ impl Part {
         }
         let mut by_key = BTreeMap::new();
         for (key, uses) in uses {
-            let (name, steps): (_, Vec<&Step>) = (uses[0].name, uses.iter().map(|used| &used.step).collect());
+            let name = uses[0].name;
+            let steps: Vec<&Step> = uses.iter().map(|used| &used.step).collect();
             let mut writes = uses.iter().filter(|used| used.step.may_write());
             let write = if key.is_strict() { writes.next_back() } else { writes.next() };
             let is_stored = stored == Some(&key);
@@ -489,7 +496,9 @@ fn plan_watched(
         Watch::Key(_) | Watch::Failed => return Ok(Reply::NullArray.into()),
         Watch::Rejected => return Err(second_key(session)),
     };
-    let (mut replies, mut commands, mut read_only) = (Vec::new(), Vec::new(), Some(ReadOnly::Script));
+    let mut replies = Vec::new();
+    let mut commands = Vec::new();
+    let mut read_only = Some(ReadOnly::Script);
     for QueuedCall { call, words } in block {
         let reply = match call.plan {
             Plan::Done(reply) => WatchedReply::Known(reply),
@@ -618,13 +627,15 @@ impl Executor<'_> {
         let WatchedBlock { watched, replies, mut steps } = block;
         debug_assert!(watched.version.get().is_some(), "the block would run unguarded");
         debug_assert!(!steps.is_empty() && steps.iter().all(|step| step.key == watched.key));
-        (self.watched, self.is_guarded) = (Some(watched), true);
+        self.watched = Some(watched);
+        self.is_guarded = true;
         self.run_steps(&mut steps).await;
         // The replies of a transaction that has run are encoded, including its errors.
         if let Some(failed) = steps.iter().position(|step| !matches!(step.reply, Some(Reply::Encoded(_)))) {
             return Err(steps.swap_remove(failed).into_reply());
         }
-        let (mut steps, mut array) = (steps.into_iter(), Vec::with_capacity(replies.len()));
+        let mut steps = steps.into_iter();
+        let mut array = Vec::with_capacity(replies.len());
         for reply in replies {
             match reply {
                 WatchedReply::Known(reply) => array.push(reply),
@@ -727,14 +738,16 @@ mod tests {
     }
 
     fn requests(pipeline: &str) -> Vec<String> {
-        let (mut units, mut groups) = (units(pipeline), Vec::new());
+        let mut units = units(pipeline);
+        let mut groups = Vec::new();
         units.iter_mut().for_each(|unit| unit.lend_steps(&mut groups));
         describe(groups, MAX_VALUE_BYTES)
     }
 
     /// Returns one word for each round of a pipeline, with the keys of the requests that run concurrently.
     fn rounds(pipeline: &str) -> String {
-        let (mut units, mut groups) = (units(pipeline), Vec::new());
+        let mut units = units(pipeline);
+        let mut groups = Vec::new();
         units.iter_mut().for_each(|unit| unit.lend_steps(&mut groups));
         let batches = key_batch::combine(groups, MAX_VALUE_BYTES);
         let rounds = batches.chunk_by(|one, next| one.round == next.round);
@@ -812,7 +825,8 @@ mod tests {
 
     #[test]
     fn blocks_that_fit_in_one_request_need_no_script() {
-        let (deletes, reads) = ("Da ".repeat(limits::MAX_COMMANDS), "Ra ".repeat(200));
+        let deletes = "Da ".repeat(limits::MAX_COMMANDS);
+        let reads = "Ra ".repeat(200);
         for block in ["Da Ga", "Sa Sa", "Ea", "Oa", "Daa", &deletes, &reads] {
             assert_eq!(requests(&format!("[{block}]")), [format!("a{}", block.matches('a').count())]);
         }

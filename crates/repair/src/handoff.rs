@@ -308,7 +308,8 @@ impl HintedHandoff {
                 continue;
             };
             if let ScanState::After(last) = &pass.scan {
-                let (after, scanner) = (last.clone(), ScanWaiter::Handoff(pass.number, target));
+                let after = last.clone();
+                let scanner = ScanWaiter::Handoff(pass.number, target);
                 pass.scan = ScanState::InFlight;
                 let rows = ScanRange::Hints(target, local.cx.shard_range);
                 local.store.scan(local.cx, rows, Some(after), scanner);
@@ -357,7 +358,8 @@ impl HintedHandoff {
                 PeerMessage::Hint(Hint { header, key: hashed_key.key.clone(), object: stored.clone() });
             cx.send(owner, id, DELIVERY_TIMEOUT_US, hint);
         }
-        let (pending_owners, outcome) = (owners.len(), DeliveryResult::Stored);
+        let pending_owners = owners.len();
+        let outcome = DeliveryResult::Stored;
         self.deliveries.insert(
             number,
             Delivery { pass, target, hashed_key, stored, sent_at, timeout_us, pending_owners, outcome },

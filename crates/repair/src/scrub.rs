@@ -162,8 +162,8 @@ impl Scrub {
     /// Returns the progress of the current scrub pass, if there is one.
     pub fn progress(&self, now: Instant) -> Option<ScrubProgress> {
         let pass = self.pass.as_ref()?;
-        let (done, elapsed_us) =
-            (pass.total.saturating_sub(pass.remaining.len() + 1), now.since(pass.started_at));
+        let done = pass.total.saturating_sub(pass.remaining.len() + 1);
+        let elapsed_us = now.since(pass.started_at);
         Some(ScrubProgress { done: done as u64, total: pass.total as u64, elapsed_us })
     }
 
@@ -259,10 +259,11 @@ impl Scrub {
         }
         for (id, cursor) in &mut self.cursors {
             if cursor.requested_at_change.is_none() && (cursor.is_sweep || has_tokens) {
-                let (partition, map) = (cursor.partition, &local.cluster.map);
+                let partition = cursor.partition;
+                let map = &local.cluster.map;
                 cursor.requested_at_change = Some(local.store.change_marker(partition));
-                let (first, last) =
-                    (map.leaf_range(partition, cursor.leaf).0, map.leaf_range(partition, cursor.last).1);
+                let first = map.leaf_range(partition, cursor.leaf).0;
+                let last = map.leaf_range(partition, cursor.last).1;
                 let rows = ScanRange::Range { partition, first, last };
                 local.store.scan(local.cx, rows, cursor.after.clone(), ScanWaiter::Scrub(*id));
             }
@@ -350,7 +351,8 @@ impl Scrub {
     /// Verifies a Merkle leaf that the scrub has fully read against its digest, and schedules its next
     /// sweep.
     fn finish_leaf(&mut self, local: &mut ShardContext<'_>, cursor: &mut ScrubCursor) {
-        let (partition, number) = (cursor.partition, cursor.leaf);
+        let partition = cursor.partition;
+        let number = cursor.leaf;
         let leaf = local.store.leaf(partition, number);
         match (leaf, cursor.sum) {
             (Some(leaf), Some(sum)) if leaf != sum => match cursor.recheck {
@@ -381,7 +383,8 @@ impl Scrub {
         );
         self.oversized_groups.truncate(MAX_LARGE_GROUPS);
         local.on_leaf_scanned(partition, number, std::mem::take(&mut cursor.remaining));
-        (cursor.leaf, cursor.sum) = (number + 1, (!cursor.is_sweep).then(Leaf::default));
+        cursor.leaf = number + 1;
+        cursor.sum = (!cursor.is_sweep).then(Leaf::default);
     }
 }
 
@@ -429,15 +432,17 @@ impl ScrubCursor {
             }
         };
         let digest = self.sum.map(|_| digest_of(&hashed_key.key, &object));
-        let (bytes, limit) = (object.collection_bytes() as u64, local.cx.limits.collection_bytes as u64);
+        let bytes = object.collection_bytes() as u64;
+        let limit = local.cx.limits.collection_bytes as u64;
         if 2 * bytes >= limit {
-            let (size, expires_at_ms) =
-                (CollectionSize { key: hashed_key.key.clone(), bytes, limit }, object.fully_expires_at());
+            let size = CollectionSize { key: hashed_key.key.clone(), bytes, limit };
+            let expires_at_ms = object.fully_expires_at();
             self.collections.push(LargeCollection { hashed_key: hashed_key.clone(), size, expires_at_ms });
         }
         let key_count =
             |store: &ShardStore, leaf| store.leaf(hashed_key.partition, leaf).map(|leaf| leaf.count);
-        let (before, newest) = (key_count(local.store, self.leaf), is_newest.then_some(stored));
+        let before = key_count(local.store, self.leaf);
+        let newest = is_newest.then_some(stored);
         let is_collected =
             local.collect_scanned(hashed_key, object, newest, self.slowest_clock_ms, &mut self.remaining);
         // A row that was just removed is no longer part of the leaf's digest.
@@ -453,7 +458,8 @@ impl ScrubCursor {
     fn measure_group(&mut self, HashedKey { key, .. }: &HashedKey, bytes: u64) {
         match self.groups.last_mut() {
             Some(group) if group.key.partition_key() == key.partition_key() => {
-                (group.keys, group.bytes) = (group.keys + 1, group.bytes + bytes);
+                group.keys = group.keys + 1;
+                group.bytes = group.bytes + bytes;
             }
             _ => {
                 self.groups.retain(is_large);

@@ -118,7 +118,8 @@ impl Cluster {
                 has_had_users: false,
                 allow_provisional_updates: false,
             };
-            let (seed, mut effects) = ([at as u8; 32], Vec::new());
+            let seed = [at as u8; 32];
+            let mut effects = Vec::new();
             let replica = Replica::start(config, StoredState::default(), seed, cluster.time(), &mut effects)?;
             cluster.nodes.push(Node { replica, objects: BTreeMap::new(), effects });
         }
@@ -157,7 +158,8 @@ impl Cluster {
     fn run(&mut self) {
         while let Some((at, input)) = self.inputs.pop_front() {
             self.now += 10;
-            let (now, node) = (self.time(), &mut self.nodes[at]);
+            let now = self.time();
+            let node = &mut self.nodes[at];
             node.replica.lock_shard(0).step(now, input, &mut node.effects);
             self.apply_effects(at);
         }

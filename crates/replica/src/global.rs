@@ -77,7 +77,8 @@ impl GlobalStep<'_> {
             return;
         }
         let has_changed = coordination.update_routes(&self.shard.cx, map.layout(), peers, is_eligible);
-        let (mut is_drained, mut awaited) = (true, BTreeSet::new());
+        let mut is_drained = true;
+        let mut awaited = BTreeSet::new();
         self.for_each_shard(|cluster, Shard { cx, store, coordinator, .. }| {
             is_drained &= coordinator.is_drained(&ShardContext { cx, cluster, store }, has_changed);
             if has_changed && cluster.peers.degraded_count() > 0 {
@@ -372,7 +373,8 @@ impl GlobalStep<'_> {
                 cx.reply(request_id, Response::Accepted);
             }
             ClientRequest::Ring => {
-                let (layout, addresses) = (cluster.map.layout().clone(), cluster.members.all_addresses());
+                let layout = cluster.map.layout().clone();
+                let addresses = cluster.members.all_addresses();
                 cx.reply(request_id, Response::Ring { layout: Box::new(layout), addresses });
             }
             ClientRequest::PauseTransfers(is_paused) => {
@@ -508,7 +510,8 @@ impl GlobalStep<'_> {
     /// Responds to a peer's anti-entropy digest of the shared partitions in one ring range, with their Merkle
     /// roots if the local digest differs.
     fn on_roots(&mut self, from: NodeId, id: RequestId, request: &Roots) {
-        let (mut shared, mut ineligible) = (Vec::new(), Vec::new());
+        let mut shared = Vec::new();
+        let mut ineligible = Vec::new();
         self.for_each_shard(|cluster, shard| {
             let local = shard.context(cluster);
             if is_within(local.cx.shard_range, request.shard_range) || local.cx.contains(request.shard_range)
@@ -527,7 +530,8 @@ impl GlobalStep<'_> {
         }
         let is_same = combined_digest(&shared) == request.digest || planted!(AlwaysInSync);
         let roots = if is_same { Vec::new() } else { shared };
-        let (reply_to, fenced) = (ReplyTo { node: from, id }, self.cluster.layouts.fenced());
+        let reply_to = ReplyTo { node: from, id };
+        let fenced = self.cluster.layouts.fenced();
         let reply = RootsReply { is_same, roots, ineligible, seen, fenced };
         if reply.seen.is_empty() {
             self.shard.cx.respond(reply_to, PeerMessage::RootsReply(reply));
@@ -549,7 +553,8 @@ impl GlobalStep<'_> {
 
     /// Returns this node's seen-sets for the `partitions` that `peer` owns, as many as fit in one reply.
     fn seen_sets_for(&self, peer: NodeId, partitions: &[PartitionId]) -> Vec<PartitionSeenSet> {
-        let (mut all, mut bytes) = (Vec::new(), 0);
+        let mut all = Vec::new();
+        let mut bytes = 0;
         for &partition in partitions {
             let is_shared = self.cluster.map.layout().is_any_owner(partition, peer);
             let Some((disk_id, dots)) = self.shard_of(partition).store.seen(partition).filter(|_| is_shared)
@@ -561,8 +566,8 @@ impl GlobalStep<'_> {
             if !all.is_empty() && bytes > MAX_REPLY_BYTES {
                 break;
             }
-            let (epoch, ballots) =
-                (self.cluster.map.epoch(partition), self.shard_of(partition).store.ballots(partition));
+            let epoch = self.cluster.map.epoch(partition);
+            let ballots = self.shard_of(partition).store.ballots(partition);
             all.push(PartitionSeenSet { partition, disk_id, dots: dots.clone(), epoch, ballots });
         }
         all

@@ -50,7 +50,8 @@ impl GlobalStep<'_> {
         self.update_gauges();
         self.sample_latencies();
         self.propagate_eligibility();
-        let (targets, now) = (self.hint_targets(), self.shard.cx.now);
+        let targets = self.hint_targets();
+        let now = self.shard.cx.now;
         let has_former_partitions =
             self.shards().any(|shard| shard.store.former_partitions().next().is_some());
         let delivered_until_ms = (!has_former_partitions).then(|| self.cluster.clock.range(now).0);
@@ -87,8 +88,8 @@ impl GlobalStep<'_> {
         let others: Vec<MemberState> =
             cluster.map.others(cx.local_id()).map(|other| cluster.peers.state(other)).collect();
         let count = |state| others.iter().filter(|other| **other == state).count() as u64;
-        (cx.stats.members_suspect, cx.stats.members_down) =
-            (count(MemberState::Suspect), count(MemberState::Down));
+        cx.stats.members_suspect = count(MemberState::Suspect);
+        cx.stats.members_down = count(MemberState::Down);
         (cx.stats.gossip_sent_messages, cx.stats.gossip_sent_bytes) = cluster.members.sent_totals();
         cx.stats.cluster_version = cluster.map.layout().cluster_version().0.into();
         cx.stats.supported_cluster_version = cx.config.supported_version.0.into();
@@ -103,7 +104,8 @@ impl GlobalStep<'_> {
     }
 
     fn send_heartbeat(&mut self, to: NodeId) {
-        let (totals, targets) = (self.totals(), self.hint_targets());
+        let totals = self.totals();
+        let targets = self.hint_targets();
         let mut ineligible: Vec<_> = self
             .shards()
             .flat_map(|shard| shard.store.ineligible_partitions())
@@ -364,7 +366,8 @@ impl GlobalStep<'_> {
             return;
         }
         self.for_each_shard(|cluster, Shard { cx, store, .. }| {
-            let (local_id, layout) = (cx.local_id(), cluster.map.layout());
+            let local_id = cx.local_id();
+            let layout = cluster.map.layout();
             store.mark_verified(cx, |partition| {
                 cluster.rollback_detector.is_verified(layout.other_owners(partition, local_id))
             });

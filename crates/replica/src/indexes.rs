@@ -80,7 +80,8 @@ impl GlobalStep<'_> {
 
     /// Gives each index its build in `usable`, or else a new one. Returns the builds, which the caller must store in this step.
     fn assign_builds(&mut self, usable: &[StoredBuild]) -> Vec<StoredBuild> {
-        let (cx, current) = (&mut self.shard.cx, &self.shard.store.indexes);
+        let cx = &mut self.shard.cx;
+        let current = &self.shard.store.indexes;
         let mut builds = Vec::new();
         for index in self.cluster.buckets.indexes() {
             let number = usable.iter().find(|stored| stored.index == index.id).map(|stored| stored.number);
@@ -117,7 +118,8 @@ impl GlobalStep<'_> {
 
     /// Returns why a partition that is read from this node does not count toward quorums, if there is one.
     fn index_refusal(&self) -> Option<ReplicaStatus> {
-        let (map, local_id) = (&self.cluster.map, self.shard.cx.local_id());
+        let map = &self.cluster.map;
+        let local_id = self.shard.cx.local_id();
         let spec = QuorumSpec::new(Quorum::Majority, Quorum::Majority);
         map.layout().partitions().find_map(|partition| {
             let store = &self.shard_of(partition).store;

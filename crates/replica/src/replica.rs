@@ -59,7 +59,8 @@ pub struct Replica {
 
 impl Replica {
     pub(crate) fn new(partitioner: Partitioner, global_state: GlobalState, shards: Vec<Shard>) -> Self {
-        let (local_id, shard_bits) = (shards[0].cx.local_id(), shards[0].cx.shard_range.depth);
+        let local_id = shards[0].cx.local_id();
+        let shard_bits = shards[0].cx.shard_range.depth;
         let supported_version = shards[0].cx.config.supported_version;
         let shards = shards.into_iter().map(Mutex::new).collect();
         Self {

@@ -68,8 +68,9 @@ pub struct ClientRoute {
 impl GlobalStep<'_> {
     pub(crate) fn client_routes(&self) -> ClientRoutes {
         let Self { cluster, shard: Shard { cx, .. }, .. } = self;
-        let (layout, now, mut metadata) =
-            (cluster.map.layout(), cx.now.monotonic, cluster.members.metadata());
+        let layout = cluster.map.layout();
+        let now = cx.now.monotonic;
+        let mut metadata = cluster.members.metadata();
         let mut route = |node: NodeId, is_eligible: bool, disk_pressure: DiskPressure| ClientRoute {
             node,
             is_healthy: is_eligible
@@ -111,7 +112,8 @@ impl GlobalStep<'_> {
     }
 
     pub(crate) fn is_departing(&self) -> bool {
-        let (map, local_id) = (&self.cluster.map, self.shard.cx.local_id());
+        let map = &self.cluster.map;
+        let local_id = self.shard.cx.local_id();
         map.is_leaving(local_id) && map.layout().owns_nothing(local_id)
     }
 

@@ -121,8 +121,9 @@ impl Replica {
         shards[0].cx.stats.hints_lost = hints_lost;
         shards[0].cx.stats.partitions_corrupt =
             recovered.partitions.values().filter(|row| row.is_corrupt).count() as u64;
-        let (mut transfers, mut plan_manager, mut consensus) =
-            (Transfers::default(), PlanManager::default(), consensus);
+        let mut transfers = Transfers::default();
+        let mut plan_manager = PlanManager::default();
+        let mut consensus = consensus;
         let (shard, others) =
             shards.split_first_mut().unwrap_or_else(|| unreachable!("a node has at least one shard"));
         let mut global = GlobalStep {
@@ -174,7 +175,9 @@ fn create_shards(
         rng.set_stream(number);
         rng
     };
-    let (mut secret, memory, config) = (stream(1), RequestMemory::default(), Arc::new(config));
+    let mut secret = stream(1);
+    let memory = RequestMemory::default();
+    let config = Arc::new(config);
     // If the clock is behind, all runs that find the same record have the same boot time. That happens in a copy of the
     // directory, and after a run that ended before its record was durable.
     let process = boot + stream(u64::MAX).random_range(..MAX_EPOCHS_PER_RUN);
@@ -291,7 +294,8 @@ fn split_outdated(layout: &Layout, recovered: &mut StoredState) -> Vec<Partition
     let outdated: Vec<_> = recovered.partitions.iter().filter(is_outdated).map(|(id, _)| *id).collect();
     for parent in &outdated {
         let row = recovered.partitions.entry(*parent).or_default();
-        let (record, deltas) = (std::mem::take(&mut row.record), std::mem::take(&mut row.deltas));
+        let record = std::mem::take(&mut row.record);
+        let deltas = std::mem::take(&mut row.deltas);
         for child in layout
             .partitions()
             .filter(|child| PartitionId::from_hash(KeyHash(child.range().0), parent.depth) == *parent)
@@ -299,7 +303,9 @@ fn split_outdated(layout: &Layout, recovered: &mut StoredState) -> Vec<Partition
             let mut total = Leaf::default();
             recovered.leaves(child, leaf_bits(layout)).for_each(|(_, leaf)| total.add(leaf));
             let row = recovered.partitions.entry(child).or_default();
-            (row.total, row.record, row.deltas) = (total, record.clone(), deltas.clone());
+            row.total = total;
+            row.record = record.clone();
+            row.deltas = deltas.clone();
             row.is_corrupt = true;
         }
     }

@@ -20,7 +20,8 @@ impl GlobalStep<'_> {
     /// and write quorums. See [`Replica::is_ready`](crate::Replica::is_ready).
     pub(crate) fn is_ready(&self) -> bool {
         let Self { cluster, shard: Shard { cx, .. }, .. } = self;
-        let (layout, now) = (cluster.map.layout(), cx.now.monotonic);
+        let layout = cluster.map.layout();
+        let now = cx.now.monotonic;
         let ineligible_by_node =
             cluster.map.others(cx.local_id()).filter_map(|id| Some((id, cluster.peers.ineligible(id, now)?)));
         let ineligible_by_node: BTreeMap<NodeId, &[PartitionId]> = ineligible_by_node.collect();
@@ -53,7 +54,8 @@ impl GlobalStep<'_> {
 
     pub(crate) fn status(&self) -> ClusterStatus {
         let Self { cluster, shard: Shard { cx, .. }, .. } = self;
-        let (layout, now) = (cluster.map.layout(), cx.now.monotonic);
+        let layout = cluster.map.layout();
+        let now = cx.now.monotonic;
         let recovering = self.shards().flat_map(|shard| shard.store.recovering_partitions());
         let scrubs = self.shards().filter_map(|shard| shard.scrub.progress(now));
         let sum = |metric: fn(&Shard) -> u64| self.shards().map(metric).sum();
@@ -150,7 +152,8 @@ impl GlobalStep<'_> {
         let Self { cluster, shard: Shard { cx, store, .. }, .. } = self;
         let now = cx.now.monotonic;
         let state = if id == cx.local_id() { MemberState::Alive } else { cluster.peers.state(id) };
-        let (heartbeat, (since, heartbeat_at)) = (cluster.peers.heartbeat(id), cluster.peers.times(id));
+        let heartbeat = cluster.peers.heartbeat(id);
+        let (since, heartbeat_at) = cluster.peers.times(id);
         let health =
             self.transfers.status_poll.health(id, since, now).filter(|_| state == MemberState::Alive);
         let passes = self.shards().filter_map(|shard| shard.handoff.pass(id));

@@ -38,7 +38,8 @@ const POWERS_OF_TEN: [u64; 87] = [
 
 /// Returns the text of a number in a reply.
 pub(crate) fn to_text(number: f64) -> String {
-    let (sign, magnitude) = (if number.is_sign_negative() { "-" } else { "" }, number.abs());
+    let sign = if number.is_sign_negative() { "-" } else { "" };
+    let magnitude = number.abs();
     if number.is_nan() {
         return "nan".to_string();
     } else if number.is_infinite() {
@@ -47,7 +48,8 @@ pub(crate) fn to_text(number: f64) -> String {
         return format!("{sign}{}", magnitude as u64);
     }
     let (digits, scale) = grisu2(magnitude);
-    let (digits, places) = (digits.to_string(), scale.unsigned_abs() as usize);
+    let digits = digits.to_string();
+    let places = scale.unsigned_abs() as usize;
     let exponent = scale + digits.len() as i32 - 1;
     if (0..8).contains(&scale) {
         format!("{sign}{digits}{}", "0".repeat(places))
@@ -64,10 +66,12 @@ pub(crate) fn to_text(number: f64) -> String {
 /// Converts a positive finite number to decimal digits, and the power of ten by which to multiply them.
 fn grisu2(number: f64) -> (u128, i32) {
     const HIDDEN_BIT: u64 = 1 << 52;
-    let (fraction, biased) = (number.to_bits() % HIDDEN_BIT, (number.to_bits() / HIDDEN_BIT) as i32);
+    let fraction = number.to_bits() % HIDDEN_BIT;
+    let biased = (number.to_bits() / HIDDEN_BIT) as i32;
     let significand = if biased == 0 { fraction } else { fraction + HIDDEN_BIT };
     let zeros = significand.leading_zeros();
-    let (normalized, exponent) = (significand << zeros, biased.max(1) - 1_075 - zeros as i32);
+    let normalized = significand << zeros;
+    let exponent = biased.max(1) - 1_075 - zeros as i32;
     // Choose a power of ten after whose multiplication 32 to 60 bits follow the binary point.
     let fraction_bits =
         |index: i32| -(exponent + (((FIRST_POWER + index * POWER_STEP) * 1_741_647) >> 19) + 1);
@@ -82,24 +86,32 @@ fn grisu2(number: f64) -> (u128, i32) {
     let gap = 1_u64 << (zeros - 1);
     let upper = scaled(normalized + gap) - 1;
     let lower = scaled(normalized - if significand == HIDDEN_BIT { gap / 2 } else { gap }) + 1;
-    let (mut rest, mut width, mut distance) = (upper, upper - lower, upper - scaled(normalized));
+    let mut rest = upper;
+    let mut width = upper - lower;
+    let mut distance = upper - scaled(normalized);
     // Take digits of the upper bound until the remainder is within the bounds.
-    let (mut digits, mut place, mut unit) = (0_u128, 9_i32, 1_000_000_000_u128 << fraction_bits(index));
+    let mut digits = 0_u128;
+    let mut place = 9_i32;
+    let mut unit = 1_000_000_000_u128 << fraction_bits(index);
     loop {
-        (digits, rest) = (digits * 10 + rest / unit, rest % unit);
+        digits = digits * 10 + rest / unit;
+        rest = rest % unit;
         if rest < width || rest == width && place >= 0 {
             break;
         }
         if place > 0 {
             unit /= 10;
         } else {
-            (rest, width, distance) = (rest * 10, width * 10, distance * 10);
+            rest = rest * 10;
+            width = width * 10;
+            distance = distance * 10;
         }
         place -= 1;
     }
     // Move the last digit toward the number.
     while rest < distance && width - rest >= unit && 2 * rest + unit < 2 * distance {
-        (digits, rest) = (digits - 1, rest + unit);
+        digits = digits - 1;
+        rest = rest + unit;
     }
     (digits, place - FIRST_POWER - index * POWER_STEP)
 }

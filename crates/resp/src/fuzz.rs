@@ -13,8 +13,8 @@ pub fn requests(input: &[u8]) {
     assert!([1, 3].iter().all(|chunk| read(input, *chunk, LIMITS) == unchunked));
     for request in unchunked {
         let Ok(Request::Command(arguments)) = &request else { continue };
-        let (reply, mut out) =
-            (Reply::Array(arguments.iter().cloned().map(Reply::BulkString).collect()), Vec::new());
+        let reply = Reply::Array(arguments.iter().cloned().map(Reply::BulkString).collect());
+        let mut out = Vec::new();
         reply.encode(Version::Resp2, &mut out);
         assert!(out.len() <= reply.size());
         let _ = Pattern::new(arguments[0].clone()).map(|pattern| pattern.matches(input));
@@ -23,7 +23,8 @@ pub fn requests(input: &[u8]) {
 }
 
 fn read(input: &[u8], chunk: usize, limits: Limits) -> Vec<Result<Request, ProtocolError>> {
-    let (mut parser, mut all) = (Parser::default(), Vec::new());
+    let mut parser = Parser::default();
+    let mut all = Vec::new();
     for mut chunk in input.chunks(chunk) {
         while let Some(request) = parser.parse(&mut chunk, limits).transpose() {
             all.push(request);

@@ -7,7 +7,8 @@ use bytes::Bytes;
 /// Splits a Redis inline command, which is one line of plain text, into its arguments, decoding quoted
 /// strings. Returns `None` if a quote is unclosed or is not followed by whitespace after it closes.
 pub(crate) fn split(line: &[u8]) -> Option<Vec<Bytes>> {
-    let (mut words, mut rest) = (Vec::new(), line.trim_ascii());
+    let mut words = Vec::new();
+    let mut rest = line.trim_ascii();
     while !rest.is_empty() {
         words.push(word(&mut rest)?.into());
         rest = rest.trim_ascii_start();

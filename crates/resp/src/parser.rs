@@ -129,7 +129,8 @@ impl Parser {
 
     fn drop_as(&mut self, reason: Request) {
         self.dropped.get_or_insert(reason);
-        (self.arguments, self.memory) = (Vec::new(), 0);
+        self.arguments = Vec::new();
+        self.memory = 0;
         if self.remaining_bytes > 0 {
             self.partial = Vec::new();
         }
@@ -205,7 +206,8 @@ impl Parser {
         if !b"\r\n"[2 - self.remaining_bytes.min(2)..].starts_with(end) {
             return Err(ProtocolError::InvalidBulkLength);
         }
-        (*input, self.remaining_bytes) = (rest, self.remaining_bytes - chunk.len());
+        *input = rest;
+        self.remaining_bytes = self.remaining_bytes - chunk.len();
         if self.dropped.is_none() {
             self.append_partial(bytes, self.partial.len() + own);
         }
@@ -223,7 +225,8 @@ impl Parser {
     /// Appends `bytes` to the buffer for an incomplete RESP line or argument, doubling its capacity as needed
     /// up to `max_capacity`.
     fn append_partial(&mut self, bytes: &[u8], max_capacity: usize) {
-        let (had, needed) = (self.partial.len(), self.partial.len() + bytes.len());
+        let had = self.partial.len();
+        let needed = self.partial.len() + bytes.len();
         if needed > self.partial.capacity() {
             self.partial.reserve_exact((2 * needed).min(max_capacity) - had);
         }

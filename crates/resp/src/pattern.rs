@@ -69,17 +69,22 @@ impl Pattern {
     /// Takes at most 256 steps for each byte of `name`.
     #[must_use]
     pub fn matches(&self, mut name: &[u8]) -> bool {
-        let (mut pattern, mut star) = (&self.0[..], None);
+        let mut pattern = &self.0[..];
+        let mut star = None;
         while let Some((&byte, rest)) = name.split_first() {
             if let [b'*', after @ ..] = pattern {
                 if after.is_empty() {
                     return true;
                 }
-                (pattern, star) = (after, Some((after, rest)));
+                pattern = after;
+                star = Some((after, rest));
             } else if let Some(after) = match_byte(pattern, byte) {
-                (pattern, name) = (after, rest);
+                pattern = after;
+                name = rest;
             } else if let Some((after, rest)) = star {
-                (pattern, name, star) = (after, rest, rest.get(1..).map(|rest| (after, rest)));
+                pattern = after;
+                name = rest;
+                star = rest.get(1..).map(|rest| (after, rest));
             } else {
                 return false;
             }
@@ -132,8 +137,10 @@ struct Automaton {
 
 impl Automaton {
     fn new(mut pattern: &[u8]) -> Self {
-        let (mut prefix, mut advances) = (Vec::new(), alloc::vec![Bits::default(); 256]);
-        let (mut stars, mut last) = (Bits::default(), 0);
+        let mut prefix = Vec::new();
+        let mut advances = alloc::vec![Bits::default(); 256];
+        let mut stars = Bits::default();
+        let mut last = 0;
         while let [first, rest @ ..] = pattern {
             if *first == b'*' {
                 stars.insert(last);
@@ -164,7 +171,8 @@ impl Automaton {
         if self.last == 0 {
             return self.stars.contains(0) || rest.is_empty();
         }
-        let ([mut low, mut high], stars) = ([1_u128, 0], self.stars.0);
+        let [mut low, mut high] = [1_u128, 0];
+        let stars = self.stars.0;
         for byte in rest {
             let advances = self.advances[usize::from(*byte)].0;
             let moved = low & advances[0];

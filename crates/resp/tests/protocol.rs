@@ -5,7 +5,8 @@ use gramme_resp::{Limits, Parser, Pattern, Reply, Request, Version};
 const LIMITS: Limits = Limits { max_argument_bytes: 8, max_request_bytes: 200, is_unauthenticated: false };
 
 fn read(input: &str, limits: Limits) -> Result<Vec<Request>, String> {
-    let (mut parser, mut input) = (Parser::default(), input.as_bytes());
+    let mut parser = Parser::default();
+    let mut input = input.as_bytes();
     let all = std::iter::from_fn(|| parser.parse(&mut input, limits).transpose());
     all.collect::<Result<_, _>>().map_err(|error| error.to_string())
 }
@@ -53,8 +54,8 @@ fn request_after_oversized_request_is_parsed() {
 
 #[test]
 fn declared_lengths_allocate_no_memory() {
-    let (mut parser, limits) =
-        (Parser::default(), Limits { max_argument_bytes: 1 << 30, max_request_bytes: 1 << 30, ..LIMITS });
+    let mut parser = Parser::default();
+    let limits = Limits { max_argument_bytes: 1 << 30, max_request_bytes: 1 << 30, ..LIMITS };
     assert_eq!(parser.parse(&mut &b"*1000000\r\n$100000000\r\nabc"[..], limits), Ok(None));
     assert!(parser.memory() < 10);
 }
@@ -63,7 +64,8 @@ fn declared_lengths_allocate_no_memory() {
 fn request_can_be_discarded_at_any_byte() {
     let input = b"*2\r\n$3\r\nget\r\n$1\r\na\r\n";
     for at in 4..input.len() {
-        let (mut parser, (mut first, mut rest)) = (Parser::default(), input.split_at(at));
+        let mut parser = Parser::default();
+        let (mut first, mut rest) = input.split_at(at);
         assert_eq!(parser.parse(&mut first, LIMITS), Ok(None));
         parser.discard();
         assert_eq!((parser.parse(&mut rest, LIMITS), rest.len()), (Ok(Some(Request::Discarded)), 0));

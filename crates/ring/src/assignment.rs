@@ -167,7 +167,8 @@ impl Assignment {
         let can_advance = match self {
             Self::Stable(_) => false,
             Self::WriteBothReadOld { from, to } => {
-                let (old, new) = (quorums(from.len()), quorums(to.len()));
+                let old = quorums(from.len());
+                let new = quorums(to.len());
                 let complete = new.w.max((to.len() + 1).saturating_sub(new.r));
                 count(from, &progress.fenced)
                     >= Self::required_sources(from.len(), old).min(progress.surviving_count(from))

@@ -30,7 +30,8 @@ impl Codec for PartitionId {
     }
 
     fn decode_from(input: &mut Bytes) -> Result<Self, DecodeError> {
-        let (prefix, depth) = (u32::decode_from(input)?, u8::decode_from(input)?);
+        let prefix = u32::decode_from(input)?;
+        let depth = u8::decode_from(input)?;
         let fits = depth <= MAX_DEPTH && prefix >> depth == 0;
         if fits { Ok(Self { prefix, depth }) } else { Err(DecodeError::Malformed) }
     }
@@ -87,9 +88,11 @@ impl Codec for Layout {
     fn decode_from(input: &mut Bytes) -> Result<Self, DecodeError> {
         let layout_id = LayoutId::decode_from(input)?;
         let cluster_version = u8::decode_from(input)?;
-        let (depths, replication_factor) = (u8::decode_from(input)?, u8::decode_from(input)?);
+        let depths = u8::decode_from(input)?;
+        let replication_factor = u8::decode_from(input)?;
         let wanted_replication_factor = u8::decode_from(input)?;
-        let (depth, splits) = (depths & ((1 << SPLITS_SHIFT) - 1), depths >> SPLITS_SHIFT);
+        let depth = depths & ((1 << SPLITS_SHIFT) - 1);
+        let splits = depths >> SPLITS_SHIFT;
         let roster = Roster::decode_from(input)?;
         let LayoutExtensions {} = LayoutExtensions::decode_from(input)?;
         // Each partition takes at least eleven bytes.

@@ -91,7 +91,8 @@ impl Layout {
             return Err(LayoutError::ClusterVersion.into());
         }
         let mut next = self.clone().with_cluster_version(delta.cluster_version);
-        (next.id, next.replication_factor) = (delta.layout_id, delta.replicas);
+        next.id = delta.layout_id;
+        next.replication_factor = delta.replicas;
         next.wanted_replication_factor = delta.wanted_replicas.max(delta.replicas);
         if let Some(roster) = &delta.roster {
             next.roster = roster.clone();
@@ -138,7 +139,8 @@ impl Layout {
         if let Some((partition, _)) = self.transferring().next() {
             return Err(DeltaError::InvalidTransition(partition.prefix));
         }
-        (self.depth, self.splits) = (self.depth + 1, self.splits + 1);
+        self.depth = self.depth + 1;
+        self.splits = self.splits + 1;
         let halves = |partition_entry: PartitionEntry| {
             let half = PartitionEntry { epoch: self.id.version, ..partition_entry };
             [half.clone(), half]
@@ -340,7 +342,8 @@ mod tests {
         let split = apply_changes(&unsplit, vec![(0, PartitionChange::Split)]).expect("split stable layout");
         assert_eq!((split.depth(), split.splits()), (unsplit.depth() + 1, 1));
         for hash in (0..64).map(|part| crate::KeyHash(part << 58)) {
-            let (before, after) = (unsplit.partition_of(hash), split.partition_of(hash));
+            let before = unsplit.partition_of(hash);
+            let after = split.partition_of(hash);
             assert!(unsplit.read_owners(before).eq(split.read_owners(after)) && after.ancestor(1) == before);
             assert!(before.split().contains(&after) && after.contains(hash));
             assert_eq!(

@@ -180,7 +180,8 @@ impl Layout {
         };
         let partitions = owner_indices.chunks(per_partition).map(make_entry).collect::<Result<_, _>>()?;
         let roster = Roster { members, ..Roster::default() };
-        let (id, cluster_version) = (LayoutId::new(1, version), ClusterVersion::FIRST.0);
+        let id = LayoutId::new(1, version);
+        let cluster_version = ClusterVersion::FIRST.0;
         Self {
             id,
             cluster_version,

@@ -323,7 +323,8 @@ impl<'a> Planner<'a> {
         let partition = position / self.replicas;
         let under_quota = (0..self.members.len()).filter(|&index| self.load[index] < self.quota[index]);
         for index in under_quota.collect::<Vec<_>>() {
-            let (first, all) = (self.last_swap, self.positions.len());
+            let first = self.last_swap;
+            let all = self.positions.len();
             let found = (first..all).chain(0..first).find(|&other| {
                 self.positions[other].is_some_and(|owner| {
                     !self.owns(index, other / self.replicas) && !self.owns(usize::from(owner), partition)
@@ -348,7 +349,8 @@ impl<'a> Planner<'a> {
 
     /// Swaps owners between partitions to reduce zone imbalance, without changing any node's load.
     fn rebalance_zones(&mut self) {
-        let (all, mut first) = (self.positions.len(), 0);
+        let all = self.positions.len();
+        let mut first = 0;
         let mut budget = all * 16;
         for position in 0..all {
             if !self.exceeds_zone_cap(position) {
@@ -376,7 +378,8 @@ impl<'a> Planner<'a> {
     }
 
     fn swap_if_better(&mut self, a: usize, b: usize) -> bool {
-        let (here, there) = (a / self.replicas, b / self.replicas);
+        let here = a / self.replicas;
+        let there = b / self.replicas;
         let (Some(x), Some(y)) = (self.positions[a], self.positions[b]) else { return false };
         let into = self.zones[usize::from(y)];
         if self.owners_in(here, into) >= self.zone_cap[into] {

@@ -334,7 +334,9 @@ impl From<Ring> for StoredRing {
         // A validated layout has at most 65,535 members.
         let owners = owners.map(|id| position(layout.members(), id) as u16).collect();
         let hash_key = core::array::from_fn(|at| partitioner.placement_key()[at]);
-        let (version, replicas, depth) = (layout.version(), layout.replication_factor(), layout.depth());
+        let version = layout.version();
+        let replicas = layout.replication_factor();
+        let depth = layout.depth();
         Self { version, replicas, depth, hash_key, nodes, owners }
     }
 }

@@ -19,7 +19,8 @@ fn upgraded_layout() -> Layout {
 
 #[test]
 fn delta_raises_cluster_version_without_changing_partitions() {
-    let (before, after) = (first_layout(), upgraded_layout());
+    let before = first_layout();
+    let after = upgraded_layout();
     assert_eq!((before.cluster_version(), after.cluster_version()), (ClusterVersion::FIRST, FUTURE));
     assert!(before.partitions().all(|partition| before.epoch(partition) == after.epoch(partition)));
 }

@@ -12,7 +12,8 @@ fn new_ring(replicas: u8, depth: u8) -> Ring {
 fn lookups_agree_with_each_other() {
     let ring = new_ring(2, 4);
     for key in (0..50_u32).map(u32::to_be_bytes) {
-        let (owners, mut list) = (Vec::from_iter(ring.owners(key)), ring.preference_list(key));
+        let owners = Vec::from_iter(ring.owners(key));
+        let mut list = ring.preference_list(key);
         assert_eq!((&owners[..], owners[0]), (&list[..2], ring.owner(key)));
         assert!(ring.partition_owners(ring.partition_of(key)).expect("valid partition").eq(owners));
         list.sort_unstable();

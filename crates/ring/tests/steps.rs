@@ -64,13 +64,15 @@ fn placement_stays_near_optimal_over_1000_changes() {
     let mut next = 6;
     let request = PlanRequest::new(&members, REPLICAS as u8, DEPTH);
     let mut layout = plan(&request).expect("plan layout").layout;
-    let (mut moved, mut min_moved) = (0, 0);
+    let mut moved = 0;
+    let mut min_moved = 0;
     for step in 0..1_000 {
         change(&mut members, &mut next, &mut rng);
         let request = PlanRequest::new(&members, REPLICAS as u8, DEPTH).with_previous(Some(&layout));
         let output = plan(&request).expect("plan layout");
         let loads = members.iter().map(|member| (load(&output.layout, member.id), member.weight));
-        let (actual, bound) = (efficiency(loads), efficiency(optimal_loads(&members).into_iter()));
+        let actual = efficiency(loads);
+        let bound = efficiency(optimal_loads(&members).into_iter());
         assert!(actual / bound > 0.98, "step {step}: efficiency {actual}, optimum {bound}");
         // A node must move its replicas beyond the optimal load, and a removed node must move all of them.
         let max_load = |id: NodeId| {
@@ -105,7 +107,9 @@ fn adding_node_to_large_ring_produces_small_delta() {
         changes: start.changes.iter().map(|(prefix, _)| (*prefix, PartitionChange::Advance)).collect(),
         ..transferring.empty_delta()
     };
-    let (full, start, next) = (transferring.to_bytes().len(), start.to_bytes().len(), next.to_bytes().len());
+    let full = transferring.to_bytes().len();
+    let start = start.to_bytes().len();
+    let next = next.to_bytes().len();
     assert!(count <= 3 * 65_536 / 101, "{count}");
     assert!(start < 40 * count && next < 6 * count, "{start} {next}");
     assert!(full > 10 * (start + 2 * next), "{full} {start} {next}");

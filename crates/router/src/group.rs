@@ -115,7 +115,8 @@ mod tests {
             let members: Vec<_> = ids.map(member).collect();
             let next =
                 plan(&PlanRequest::new(&members, 3, 10).with_previous(Some(&layout))).expect("a plan").layout;
-            let (before, after) = (coordinators(&layout), coordinators(&next));
+            let before = coordinators(&layout);
+            let after = coordinators(&next);
             for (node, partitions) in next.partitions_per_node() {
                 let coordinated = after.iter().filter(|owner| **owner == node).count() as u32;
                 assert!(

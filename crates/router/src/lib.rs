@@ -120,7 +120,8 @@ impl Router {
 
     /// Prefers nodes in `zone`, unless they are much slower than nodes in other zones.
     pub fn prefer_zone(&mut self, zone: String) {
-        (self.zone, self.is_zone_pinned) = (Some(zone), false);
+        self.zone = Some(zone);
+        self.is_zone_pinned = false;
     }
 
     /// Routes requests to owners in `zone` regardless of their latency, and uses other zones only after a
@@ -128,7 +129,8 @@ impl Router {
     ///
     /// A zone may form quorums on its own, in which case another zone may not yet return its writes.
     pub fn pin_zone(&mut self, zone: String) {
-        (self.zone, self.is_zone_pinned) = (Some(zone), true);
+        self.zone = Some(zone);
+        self.is_zone_pinned = true;
     }
 
     fn is_last_resort(&self, node: NodeId) -> bool {
@@ -188,7 +190,8 @@ impl Router {
     #[must_use]
     pub fn coordinators(&self, key: &Key, hash: KeyHash, now: u64) -> Vec<NodeId> {
         let partition = self.layout.partition_of(hash);
-        let (group, mut nodes) = (RoutingGroup::of(key, partition), self.layout.preference_list(partition));
+        let group = RoutingGroup::of(key, partition);
+        let mut nodes = self.layout.preference_list(partition);
         let latencies = self.health.values().map(|health| health.latency).filter(|latency| *latency > 0);
         let slow_us = SLOW_FLOOR_US.max(latencies.min().unwrap_or(0).saturating_mul(SLOW_FACTOR));
         nodes.sort_by_cached_key(|node| {
@@ -235,7 +238,8 @@ impl Router {
                 self.hedge_budget = (self.hedge_budget + 1).min(HEDGE_COST * MAX_HEDGE_BURST);
                 health.avoid_until = 0;
                 if health.latency == 0 || health.age(now) > 0 {
-                    (health.latency, health.deviation) = (micros.max(1), micros / 2);
+                    health.latency = micros.max(1);
+                    health.deviation = micros / 2;
                 } else {
                     health.deviation = (3 * health.deviation + health.latency.abs_diff(micros)) / 4;
                     health.latency = ((7 * health.latency + micros) / 8).max(1);
@@ -279,7 +283,8 @@ mod tests {
 
     #[test]
     fn node_that_was_slow_is_tried_again() {
-        let (mut router, minute) = (router(), 60_000_000);
+        let mut router = router();
+        let minute = 60_000_000;
         let list = router.candidates(KeyHash(0), 0);
         let mut respond = |owners: &[NodeId], micros: u64, now: u64| {
             owners.iter().for_each(|node| router.on_outcome(*node, AttemptResult::Success(micros), now));
@@ -307,7 +312,8 @@ mod tests {
     #[test]
     fn node_that_keeps_failing_does_not_become_fastest() {
         let mut router = router();
-        let (list, later) = (router.candidates(KeyHash(0), 0), 5 * LATENCY_HALF_LIFE_US);
+        let list = router.candidates(KeyHash(0), 0);
+        let later = 5 * LATENCY_HALF_LIFE_US;
         router.on_outcome(list[2], AttemptResult::Success(1_000), 0);
         router.on_outcome(list[2], AttemptResult::Unknown, later);
         list[..2].iter().for_each(|node| router.on_outcome(*node, AttemptResult::Success(1_000), later));

@@ -197,7 +197,8 @@ mod tests {
 
     #[test]
     fn history_retains_one_hour_of_samples() {
-        let (history, started_at) = (History::default(), Instant::now());
+        let history = History::default();
+        let started_at = Instant::now();
         let stats = Stats::default();
         for at in 0..=MAX_SAMPLES as u32 + 5 {
             for outcome in [Outcome::retried, Outcome::error] {

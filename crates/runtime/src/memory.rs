@@ -58,7 +58,8 @@ impl MemoryBudget {
     /// Divides the configured or the detected memory, whichever is smaller. Fails if it is too small for `max_value_bytes`.
     pub(crate) fn from_config(config: &Config) -> anyhow::Result<Self> {
         let bytes = available().min(config.max_memory_mib.map_or(u64::MAX, |mib| mib as u64 * MIB));
-        let (budget, mib) = (Self::from_available(bytes, config.max_connections), bytes / MIB);
+        let budget = Self::from_available(bytes, config.max_connections);
+        let mib = bytes / MIB;
         if bytes < MIN_MEMORY_BYTES {
             tracing::warn!("the node may run out of memory with {mib} MiB; give it {MIN_MEMORY_MIB} MiB");
         }

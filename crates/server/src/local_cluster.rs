@@ -237,7 +237,8 @@ impl LocalCluster {
         };
         let reservation = PortReservation::new(3 * count)?;
         let specs: Vec<_> = reservation.0.chunks(3).zip(0..).map(spec).collect();
-        let (zones, replicas) = (vec![String::new(); count], count.min(MAX_REPLICAS) as u8);
+        let zones = vec![String::new(); count];
+        let replicas = count.min(MAX_REPLICAS) as u8;
         bootstrap(&directory, "local", &specs, &zones, replicas, EngineKind::default())?;
         let load = |spec: &NodeSpec| {
             // The application's own `GRAMME_*` variables must not reconfigure the nodes.
@@ -272,7 +273,8 @@ impl LocalCluster {
                 anyhow::Ok(())
             };
             // The deadline also covers the status request, which a stuck node never completes.
-            let (name, result) = (&node.config.name, tokio::time::timeout_at(deadline, poll).await);
+            let name = &node.config.name;
+            let result = tokio::time::timeout_at(deadline, poll).await;
             let result = result.map_err(|_| anyhow!("{name} was not ready within {READY_TIMEOUT:?}"))?;
             result.with_context(|| format!("{name} is not ready"))?;
         }
@@ -360,7 +362,8 @@ impl LocalNode {
         let config = self.config.clone();
         let options = StartOptions { lost_disk: false, blocked: Some(self.blocked.subscribe()) };
         let (controls, control_rx) = mpsc::channel(1);
-        let ((ready_tx, ready), (result_tx, result)) = (oneshot::channel(), oneshot::channel());
+        let (ready_tx, ready) = oneshot::channel();
+        let (result_tx, result) = oneshot::channel();
         let run = move || {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
             let server = Server::open(config, options)?;

@@ -260,7 +260,8 @@ fn wait_for_cluster(config: &Config, token: &Path) -> anyhow::Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(async {
         let listener = sockets::bind("http_addr", config.http_addr)?;
-        let (config, token) = (config.clone(), token.to_owned());
+        let config = config.clone();
+        let token = token.to_owned();
         let joining = tokio::task::spawn_blocking(move || client::wait_for_cluster(&config, &token));
         tokio::select! {
             joined = joining => joined?,
@@ -347,20 +348,25 @@ fn listen(
     tls: Option<&Arc<TlsServer>>,
     stop: &watch::Sender<()>,
 ) -> anyhow::Result<JoinSet<()>> {
-    let (listener, mut serving) = (sockets::bind("http_addr", config.http_addr)?, JoinSet::new());
-    let (handle, shared) = (driver.handle.clone(), &driver.handle.shared);
+    let listener = sockets::bind("http_addr", config.http_addr)?;
+    let mut serving = JoinSet::new();
+    let handle = driver.handle.clone();
+    let shared = &driver.handle.shared;
     driver.endpoint.set_max_clients(shared.connections.limit());
     let clients = (Arc::clone(&shared.connections), Arc::clone(&driver.runtimes));
     let stopped = |mut stop: watch::Receiver<()>| async move { stop.changed().await.unwrap_or(()) };
     // A node in rescue mode has left its cluster, so clients must not stay with it.
     if let Some(address) = config.redis_addr.filter(|_| !config.is_rescue_mode) {
-        let (listener, tls) =
-            (sockets::bind("redis_addr", address)?, tls.filter(|_| config.redis_tls).cloned());
-        let (address, server, stop) = (listener.local_addr()?, Arc::clone(redis), stopped(stop.subscribe()));
+        let listener = sockets::bind("redis_addr", address)?;
+        let tls = tls.filter(|_| config.redis_tls).cloned();
+        let address = listener.local_addr()?;
+        let server = Arc::clone(redis);
+        let stop = stopped(stop.subscribe());
         serving.spawn(gramme_redis::serve(listener, address, tls, server, clients.clone(), stop));
     }
-    let (http, quic, redis) =
-        (listener.local_addr()?, driver.address()?, config.redis_addr.map(tracing::field::display));
+    let http = listener.local_addr()?;
+    let quic = driver.address()?;
+    let redis = config.redis_addr.map(tracing::field::display);
     tracing::info!(name = %config.name, %http, %quic, redis, worker_threads = config.worker_threads, "serving");
     let context = gramme_http::RequestContext {
         handle,
@@ -432,7 +438,8 @@ impl CertWatcher {
 
 /// Logs why Redis clients cannot use the address that this node advertises, if there is a reason.
 fn check_redis_address(config: &Config, tls: Option<&Arc<TlsServer>>) {
-    let (config, tls) = (config.clone(), tls.filter(|_| config.redis_tls).cloned());
+    let config = config.clone();
+    let tls = tls.filter(|_| config.redis_tls).cloned();
     // A slow DNS server must delay neither the start nor the shutdown.
     std::thread::spawn(move || {
         for problem in config.redis_address_problems(tls.as_deref()) {
@@ -482,7 +489,8 @@ mod tests {
         tokio::spawn(gramme_http::serve_while_waiting(listener, None));
         for (path, status) in [("/livez", 200), ("/readyz", 503), ("/admin/status", 503)] {
             let response = tokio::task::spawn_blocking(move || {
-                let (mut stream, mut response) = (TcpStream::connect(address).unwrap(), String::new());
+                let mut stream = TcpStream::connect(address).unwrap();
+                let mut response = String::new();
                 stream
                     .write_all(format!("GET {path} HTTP/1.1\r\nhost: localhost\r\n\r\n").as_bytes())
                     .unwrap();

@@ -87,7 +87,9 @@ async fn both_sides_of_five_nodes_accept_writes_with_default_quorums() {
     let client = cluster.client().await.unwrap();
     let route = client.route(&Key::new("default", "carts", "ann").unwrap());
     let index = |rank: usize| cluster.nodes().iter().position(|node| node.id() == route[rank]).unwrap();
-    let (owner, other_owner, fallback) = (index(0), index(1), index(4));
+    let owner = index(0);
+    let other_owner = index(1);
+    let fallback = index(4);
     cluster.isolate([owner, fallback]).await.unwrap();
 
     for (index, value) in [(owner, "ink"), (other_owner, "pen")] {

@@ -91,9 +91,14 @@ impl ShardContext<'_> {
     /// Finds the next run of leaves that a listing must read, and records the partitions that it touches.
     fn plan_scan(&self, scan: &mut KeyScan) -> Next {
         let filter = BucketFilter::new(&scan.request.bucket_type, scan.request.bucket.as_deref());
-        let (map, start, end) = (&self.cluster.map, scan.hashes.0, self.listing_end(scan));
-        let (from, to) = (map.layout().partition_of(KeyHash(start)), map.layout().partition_of(KeyHash(end)));
-        let (mut run, mut rows, mut gap) = (None::<(u64, u64)>, 0, 0);
+        let map = &self.cluster.map;
+        let start = scan.hashes.0;
+        let end = self.listing_end(scan);
+        let from = map.layout().partition_of(KeyHash(start));
+        let to = map.layout().partition_of(KeyHash(end));
+        let mut run = None::<(u64, u64)>;
+        let mut rows = 0;
+        let mut gap = 0;
         scan.partitions.clear();
         'partitions: for partition in (from.prefix..=to.prefix).map(|prefix| PartitionId { prefix, ..from }) {
             let owned = match (self.listing_status(scan, partition), self.store.owned(partition)) {
@@ -132,7 +137,8 @@ impl ShardContext<'_> {
                 if is_match {
                     let (first, last) = map.leaf_range(partition, leaf);
                     run = Some((run.map_or(first.max(start), |(first, _)| first), last));
-                    (rows, gap) = (rows + count, 0);
+                    rows = rows + count;
+                    gap = 0;
                 } else {
                     gap += count;
                 }
@@ -227,7 +233,9 @@ impl ShardContext<'_> {
     }
 
     fn reject_listing(&mut self, scan: &KeyScan, status: ReplicaStatus) {
-        let (header, rows, unavailable) = (self.listing_header(scan, status), Vec::new(), Vec::new());
+        let header = self.listing_header(scan, status);
+        let rows = Vec::new();
+        let unavailable = Vec::new();
         let reply = ListKeysReply { header, rows, unavailable, through: 0, last_key: None };
         self.cx.respond(scan.reply_to, PeerMessage::ListKeysReply(reply));
     }

@@ -39,7 +39,8 @@ impl ShardContext<'_> {
     /// Handles a coordinator's read of a key or key range. A fallback reads from its hints.
     pub fn on_read(&mut self, from: NodeId, id: RequestId, read: Read) {
         let Read { header, key, omit_above_bytes, extras } = read;
-        let (reply_to, hashed_key) = (ReplyTo { node: from, id }, self.cluster.map.hash_key(key));
+        let reply_to = ReplyTo { node: from, id };
+        let hashed_key = self.cluster.map.hash_key(key);
         let admitted =
             self.admit(&header, &hashed_key).and_then(|()| match self.store.is_overloaded(self.cx) {
                 true => Err(ReplicaStatus::Overloaded),
@@ -71,8 +72,8 @@ impl ShardContext<'_> {
             .map(|hash| self.store.eligible_leaf_digest(KeyHash(*hash)).filter(|_| is_same_layout))
             .collect();
         if digests.len() < hashes.len() {
-            let (offset, hashes) =
-                (offset.saturating_add(digests.len() as u32), hashes.split_off(digests.len()));
+            let offset = offset.saturating_add(digests.len() as u32);
+            let hashes = hashes.split_off(digests.len());
             let message = PeerMessage::ReadDigests(ReadDigests { layout, offset, hashes });
             let shard = shard_for(self.cx.shard_range.depth, id, &message);
             self.cx.forward_to_shard(shard, Input::Message { from, id, message });
@@ -84,7 +85,8 @@ impl ShardContext<'_> {
     /// Handles a coordinator's write. A fallback stores it as a hint.
     pub fn on_write(&mut self, from: NodeId, id: RequestId, write: Write) {
         let hashed_key = self.cluster.map.hash_key(write.key.clone());
-        let (reply_to, partition) = (ReplyTo { node: from, id }, hashed_key.partition);
+        let reply_to = ReplyTo { node: from, id };
+        let partition = hashed_key.partition;
         let writer =
             WriteWaiter::Peer { reply_to, partition, position: write.position, dot: Some(write.dot) };
         match self.admit_write(&hashed_key, &write) {
@@ -138,7 +140,8 @@ impl ShardContext<'_> {
     pub fn on_repair(&mut self, from: NodeId, id: RequestId, repair: Repair) {
         let Repair { header, key, position, object: stored } = repair;
         let hashed_key = self.cluster.map.hash_key(key);
-        let (reply_to, partition) = (ReplyTo { node: from, id }, hashed_key.partition);
+        let reply_to = ReplyTo { node: from, id };
+        let partition = hashed_key.partition;
         let writer = WriteWaiter::Peer { reply_to, partition, position, dot: None };
         match self.admit_state(&header, &hashed_key, stored) {
             Ok(incoming) => {
@@ -382,7 +385,8 @@ impl ShardContext<'_> {
             Ok(page) => page,
             Err(status) => return self.respond_range(*scan, status),
         };
-        let (mut through, mut bytes) = (page.next.map(|hashed_key| hashed_key.key), 0);
+        let mut through = page.next.map(|hashed_key| hashed_key.key);
+        let mut bytes = 0;
         for (hashed_key, stored) in page.rows {
             if bytes >= MAX_REPLY_BYTES {
                 through = scan.rows.rows.last().map(|(key, _)| key.clone());
@@ -498,11 +502,14 @@ impl ShardContext<'_> {
         let is_owned = self.store.owns(scan.partition);
         let mut is_corrupt = is_owned && self.store.check_eligible(scan.partition).is_err();
         let mut through = through(page, scan.last.hash).min(scan.last.clone());
-        let (mut objects, mut bytes, mut last) = (Vec::new(), 0, None);
+        let mut objects = Vec::new();
+        let mut bytes = 0;
+        let mut last = None;
         for (hashed_key, stored) in
             page.rows.iter().take_while(|(hashed_key, _)| scan.last.covers(hashed_key))
         {
-            let (key, object) = (&hashed_key.key, Object::decode(stored));
+            let key = &hashed_key.key;
+            let object = Object::decode(stored);
             is_corrupt |= object.is_err();
             let Some(object) = object.ok().filter(|object| !object.versions().is_empty()) else { continue };
             let is_needed = match theirs.get(key) {
@@ -593,7 +600,8 @@ impl ShardContext<'_> {
     /// Handles a peer's request to check whether actors of a partition are still in use, or to retire them if
     /// none is.
     pub fn on_retire_actors(&mut self, from: NodeId, id: RequestId, request: &RetireActors) {
-        let (reply_to, partition) = (ReplyTo { node: from, id }, request.header.partition);
+        let reply_to = ReplyTo { node: from, id };
+        let partition = request.header.partition;
         if let Err(status) = self.admit_partition(&request.header) {
             return self.respond_retire_actors(reply_to, partition, status, Vec::new());
         }

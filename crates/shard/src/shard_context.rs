@@ -40,7 +40,8 @@ impl ShardContext<'_> {
     /// Returns `true` if this node can be a fallback for `partition`: it is a member, not an owner, and not
     /// leaving.
     pub fn is_fallback(&self, partition: PartitionId) -> bool {
-        let (layout, local_id) = (self.cluster.map.layout(), self.cx.local_id());
+        let layout = self.cluster.map.layout();
+        let local_id = self.cx.local_id();
         layout.is_member(local_id)
             && !layout.is_any_owner(partition, local_id)
             && !self.cluster.map.is_leaving(local_id)
@@ -122,7 +123,8 @@ pub(crate) fn reply_header(
     status: ReplicaStatus,
 ) -> ReplyHeader {
     let (actor_epoch, disk_id) = store.actor_epoch(partition);
-    let (epoch, log_position) = (cluster.map.epoch(partition), cluster.rollback_detector.log_position());
+    let epoch = cluster.map.epoch(partition);
+    let log_position = cluster.rollback_detector.log_position();
     ReplyHeader { epoch, actor_epoch, disk_id, log_position, ..empty_header(status) }
 }
 

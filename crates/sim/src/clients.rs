@@ -244,7 +244,8 @@ impl Client {
             OpKind::Read => {
                 let saved = &self.contexts[number];
                 let is_in_session = !saved.context.is_empty() && rng.random_range(0..4) == 0;
-                let (context, seen) = (saved.context.clone(), saved.read.clone());
+                let context = saved.context.clone();
+                let seen = saved.read.clone();
                 let (phase, mut request) = Self::read(named.key, rng);
                 if let ClientRequest::Get(get) = &mut request
                     && is_in_session
@@ -267,7 +268,9 @@ impl Client {
             OpPhase::Reading { .. } => Operation::Read,
             OpPhase::Writing { .. } => Operation::Write,
         };
-        let (call, in_flight, responses) = (RequestState::new(operation, others), Vec::new(), Vec::new());
+        let call = RequestState::new(operation, others);
+        let in_flight = Vec::new();
+        let responses = Vec::new();
         let pending = PendingOp {
             id: op_id,
             phase,
@@ -418,7 +421,9 @@ impl Client {
                 // A later write with this context supersedes these values.
                 self.contexts[key] =
                     SavedContext { context: found.context.clone(), read: valid_writes(values.clone()) };
-                let (client, sent, by_fallbacks) = (self.number, pending.sent, found.owners == 0);
+                let client = self.number;
+                let sent = pending.sent;
+                let by_fallbacks = found.owners == 0;
                 let session = pending.session.clone();
                 let read = ReadRecord {
                     client,
@@ -444,7 +449,9 @@ impl Client {
                     let (replicas, _) = history.replicas_between(pending.sent, now);
                     let r = Quorum::Majority.resolve(replicas, Quorum::Majority).unwrap_or_default();
                     let values = history.writes[id as usize - 1].read.clone();
-                    let (client, key, sent) = (self.number, pending.key, pending.sent);
+                    let client = self.number;
+                    let key = pending.key;
+                    let sent = pending.sent;
                     let view =
                         ReadRecord { client, key, r, values, sent, responded: now, ..ReadRecord::default() };
                     history.views.push(view);

@@ -59,7 +59,8 @@ pub fn check<M: Model>(initial: M, history: &[Operation<M::Input, M::Output>], m
     indexes.sort_by_key(|&index| responded(index).unwrap_or(u64::MAX));
     // The bit set of the positions in `indexes` that have been ordered, and the state after those operations.
     let mut stack = vec![(vec![0_u64; history.len().div_ceil(64)], initial)];
-    let (mut visited, mut furthest) = (BTreeSet::new(), 0_usize);
+    let mut visited = BTreeSet::new();
+    let mut furthest = 0_usize;
     while let Some((ordered, state)) = stack.pop() {
         let is_open = |position: &usize| (ordered[position / 64] >> (position % 64)) & 1 == 0;
         let Some(first) = (0..indexes.len()).find(is_open) else { return Verdict::Linearizable };
@@ -118,7 +119,8 @@ mod tests {
         type Output = i64;
 
         fn step(&self, operation: &Op) -> Vec<Self> {
-            let (sent, responded) = (operation.sent, operation.response.map_or(u64::MAX, |(at, _)| at));
+            let sent = operation.sent;
+            let responded = operation.response.map_or(u64::MAX, |(at, _)| at);
             let live = self.1.is_none_or(|(_, latest)| sent <= latest).then_some(*self);
             let expired = self.1.is_some_and(|(earliest, _)| earliest <= responded).then(Self::default);
             let matches = |old: &Self| operation.response.is_none_or(|(_, output)| output == old.0);
@@ -210,12 +212,14 @@ mod tests {
 
     #[test]
     fn verdict_matches_exhaustive_search() {
-        let (mut rng, mut accepted) = (fork(0, "histories"), 0);
+        let mut rng = fork(0, "histories");
+        let mut accepted = 0;
         for _ in 0..2_000 {
             let mut history = Vec::new();
             for _ in 0..rng.random_range(1..7) {
                 let inputs = [Read, Write(0), WriteWithTtl(1, 3), CompareAndSet(0, 1), Increment];
-                let (input, sent) = (inputs[rng.random_range(0..5)], rng.random_range(0..10));
+                let input = inputs[rng.random_range(0..5)];
+                let sent = rng.random_range(0..10);
                 history.push(match rng.random_range(0..4) {
                     0 => unknown(input, sent),
                     _ => done(input, sent, sent + rng.random_range(0..6_u64), rng.random_range(0..2)),

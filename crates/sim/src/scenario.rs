@@ -131,7 +131,8 @@ impl Scenario {
     /// Starts a touch that makes the current value of `key` expire in one minute. [`Self::wait_for_put`]
     /// returns the result.
     pub fn touch(&mut self, node: usize, key: &str) -> ClientRequestId {
-        let (change, expiry) = (WriteOp::Touch, Expiry::After(60_000));
+        let change = WriteOp::Touch;
+        let expiry = Expiry::After(60_000);
         self.send(node, ClientPut { change, expiry, ..ClientPut::new(self.key(key), None) })
     }
 
@@ -148,8 +149,8 @@ impl Scenario {
     /// Starts a put that runs `command` on a CRDT key through `node`, with majority quorums.
     /// [`Self::wait_for_replies`] returns the result.
     pub fn command(&mut self, node: usize, key: &str, command: Command, timeout_ms: u32) -> ClientRequestId {
-        let (change, options) =
-            (WriteOp::Commands(vec![command]), PutOptions { timeout_ms, ..PutOptions::default() });
+        let change = WriteOp::Commands(vec![command]);
+        let options = PutOptions { timeout_ms, ..PutOptions::default() };
         let put = ClientPut { change, options, ..ClientPut::new(self.key(key), None) };
         self.cluster.send_request(node, ClientRequest::Put(Box::new(put)))
     }

@@ -31,7 +31,8 @@ pub fn check_scripted_histories() -> Option<String> {
 /// Runs one scripted test history, given as a line of text, on a simulated cluster. Node 0 is side A. Node 1
 /// is side B, together with node 2.
 fn play(line: &str) -> Result<(), String> {
-    let (mut nodes, mut before) = (Scenario::new(3), "first");
+    let mut nodes = Scenario::new(3);
+    let mut before = "first";
     // Each step names the node that coordinates it.
     nodes.cluster.set_coordinator(&[(REDIS_TYPE, BUCKET)], CoordinatorScope::Any);
     let key = Key::new(REDIS_TYPE, BUCKET, "k").map_err(|error| error.to_string())?;

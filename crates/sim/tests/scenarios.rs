@@ -165,7 +165,8 @@ fn collection_causes_no_repairs() {
     for new in [Scenario::new, Scenario::last_write_wins] {
         let mut cluster = new(3);
         for number in 0..KEYS {
-            let (node, key) = (number as usize % 3, format!("key{number}"));
+            let node = number as usize % 3;
+            let key = format!("key{number}");
             let put = cluster.put(node, &key, b"", number);
             let context = cluster.wait_for_put(put).expect("all nodes are up");
             let delete = cluster.delete(node, &key, &context);
@@ -191,7 +192,8 @@ fn delete_wins_over_concurrent_touch() {
         for (from, to) in [(0, 1), (0, 2), (1, 0), (1, 2)] {
             cluster.hold("Write", from, to);
         }
-        let (touch, delete) = (cluster.touch(0, "session"), cluster.delete(1, "session", b""));
+        let touch = cluster.touch(0, "session");
+        let delete = cluster.delete(1, "session", b"");
         cluster.wait(100_000);
         cluster.release();
         assert!(cluster.wait_for_put(touch).is_some() && cluster.wait_for_put(delete).is_some());

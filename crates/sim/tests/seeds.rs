@@ -13,7 +13,9 @@ const OPERATIONS: u64 = 2_000;
 #[ignore = "slow; run by `cargo xtask test --full`"]
 fn fixed_seeds_violate_no_invariant_and_fire_every_fault() {
     let seeds: Vec<_> = (1..=120).map(|seed| Settings::from_seed(seed, OPERATIONS)).collect();
-    let (mut fired, mut succeeded, mut stats) = (FaultCounts::default(), 0, RecoveryStats::default());
+    let mut fired = FaultCounts::default();
+    let mut succeeded = 0;
+    let mut stats = RecoveryStats::default();
     run_and_check_all(&seeds, |result| {
         let command = result.settings.command();
         assert!(result.violations.is_empty(), "{:?}\nreplay: {command}", result.violations);

@@ -117,7 +117,8 @@ impl CommitTracker {
         staged_at: Option<Instant>,
     ) -> BatchSeq {
         self.last.0 += 1;
-        let (sequence, bytes) = (self.last, changes.iter().map(BatchOp::size).sum());
+        let sequence = self.last;
+        let bytes = changes.iter().map(BatchOp::size).sum();
         self.foreground_staged_at.extend(staged_at);
         self.in_flight.push_back(Batch { sequence, level, bytes, staged_at });
         self.bytes += bytes;
@@ -168,7 +169,8 @@ impl CommitTracker {
 
     /// Removes and returns the next waiting operation whose write batch has become durable.
     pub fn next_ready(&mut self) -> Option<CommitWaiter> {
-        let (written, synced) = (self.written, self.synced);
+        let written = self.written;
+        let synced = self.synced;
         let ready = self.written_waiters.pop_front_if(|(sequence, _)| *sequence <= written);
         let ready = ready.or_else(|| self.synced_waiters.pop_front_if(|(sequence, _)| *sequence <= synced));
         ready.map(|(_, waiter)| waiter)

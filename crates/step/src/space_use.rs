@@ -26,7 +26,8 @@ pub enum SpaceUse {
 impl SpaceUse {
     /// Returns the effect of replacing a key's stored state `old` with `new`.
     pub(crate) fn of(old: &Object, new: &Object) -> Self {
-        let (before, after) = (value_bytes(old), value_bytes(new));
+        let before = value_bytes(old);
+        let after = value_bytes(new);
         if !new.has_value() || after < before / 2 {
             Self::Frees
         } else if old.has_value()

@@ -369,7 +369,8 @@ impl StepContext {
         let started_at = (priority == Priority::Foreground).then_some(self.now.monotonic);
         let sequence = self.commits.add(&changes, level, started_at);
         (self.stats.commitlog_pending_bytes, self.stats.commitlog_pending_batches) = self.commits.staged();
-        let (shard, sync) = (self.shard_index(), level == DurabilityLevel::Synced);
+        let shard = self.shard_index();
+        let sync = level == DurabilityLevel::Synced;
         self.out.push(Effect::Commit { shard, sequence, changes, version, sync, priority });
         sequence
     }

@@ -297,7 +297,8 @@ impl BatchOp {
             6 => Self::Meta { name: get_bytes(rest)?, value: get_bytes(rest)? },
             7 => Self::Split { partition: get(rest)? },
             8 => {
-                let (name, digest): (RowKey, _) = (get(rest)?, Digest(rest.try_get_u128_le()?));
+                let name: RowKey = get(rest)?;
+                let digest = Digest(rest.try_get_u128_le()?);
                 let in_batch = earlier.iter().rev().find_map(|op| match op {
                     Self::PutObject { name: other, value, .. } if *other == name => Some(Some(value)),
                     Self::DeleteObject { name: other } if *other == name => Some(None),
@@ -317,8 +318,10 @@ impl BatchOp {
 
 /// Decodes a value that refers to a range of the row `old`, and verifies its checksum. Without `old`, only skips it.
 fn resolve_reference(rest: &mut Bytes, old: Option<&[u8]>) -> Result<Bytes, BatchDecodeError> {
-    let (checksum, head) = (rest.try_get_u64_le()?, get_bytes(rest)?);
-    let (offset, length) = (rest.try_get_u32_le()? as usize, rest.try_get_u32_le()? as usize);
+    let checksum = rest.try_get_u64_le()?;
+    let head = get_bytes(rest)?;
+    let offset = rest.try_get_u32_le()? as usize;
+    let length = rest.try_get_u32_le()? as usize;
     let tail = get_bytes(rest)?;
     let Some(old) = old else { return Ok(Bytes::new()) };
     let shared = old.get(offset..).and_then(|old| old.get(..length)).ok_or(BatchDecodeError::MissingRow)?;

@@ -234,7 +234,8 @@ impl Buffer {
     pub(crate) fn freeze(&mut self, log_end: Position) -> Snapshot {
         debug_assert!(self.frozen.is_none(), "one checkpoint at a time");
         let frozen = Arc::new(std::mem::take(&mut self.active));
-        (self.frozen, self.checkpoint_progress) = (Some(Arc::clone(&frozen)), 0.0);
+        self.frozen = Some(Arc::clone(&frozen));
+        self.checkpoint_progress = 0.0;
         let partitions = frozen.partitions.iter().map(|id| (*id, self.partitions.get(id).cloned())).collect();
         Snapshot { frozen, sequence: self.sequence, log_end, totals: self.totals(), partitions }
     }

@@ -114,8 +114,9 @@ pub(crate) struct Checkpointer {
 
 impl Checkpointer {
     pub(crate) fn new(shared: Arc<Shared>, commands: Sender<CommitterCommand>, compactor: Thread) -> Self {
-        let (last_checkpoint_attempt, last_defrag_check, defrag_policy) =
-            (Instant::now(), Instant::now(), DefragPolicy::default());
+        let last_checkpoint_attempt = Instant::now();
+        let last_defrag_check = Instant::now();
+        let defrag_policy = DefragPolicy::default();
         Self {
             shared,
             commands,
@@ -195,7 +196,8 @@ impl Checkpointer {
                 tracing::warn!(%error, "cannot read the engine's keys to build the key filter; writes of new keys are slower \
                      until a retry succeeds");
                 self.shared.record_engine_error(&error);
-                (self.filter_builder, self.filter_build_failed_at) = (None, Some(Instant::now()));
+                self.filter_builder = None;
+                self.filter_build_failed_at = Some(Instant::now());
             }
         }
     }
@@ -219,7 +221,8 @@ impl Checkpointer {
             }
             Err(error) => return self.cancel_defrag(&error),
         }
-        let (is_copied, min_free) = (defrag.is_copied(), defrag.min_free_bytes);
+        let is_copied = defrag.is_copied();
+        let min_free = defrag.min_free_bytes;
         if is_copied {
             self.emit(Event::DefragCopied);
         }
@@ -322,7 +325,8 @@ impl Checkpointer {
         if trigger != Trigger::Poll {
             self.last_checkpoint_attempt = Instant::now();
         }
-        let (sizes, policy) = (self.shared.sizes(), self.shared.policy);
+        let sizes = self.shared.sizes();
+        let policy = self.shared.policy;
         // A repaired store must checkpoint to delete its old log.
         let has_work = self.shared.buffer().is_dirty()
             || self.shared.losses_recorded_at.load(Ordering::Acquire) < u64::MAX;
@@ -405,7 +409,8 @@ impl Checkpointer {
         let copied = self.copied_engine();
         self.emit(Event::EngineSynced);
         if self.shared.engine().is_persistent() {
-            let (store_id, engine) = (self.shared.store_id, self.shared.engine_number());
+            let store_id = self.shared.store_id;
+            let engine = self.shared.engine_number();
             self.write_manifest(
                 Manifest { store_id, sequence, replay_from: log_end, engine, totals: totals.clone() },
                 copied,

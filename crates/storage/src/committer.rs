@@ -236,7 +236,8 @@ impl Committer {
     /// While the caller accepts no writes, only those in flight and the node's own records remain. They must not wait for a
     /// checkpoint that does not fit, because reads wait for them.
     fn is_buffer_full(&self) -> bool {
-        let (buffered, limit) = (self.shared.buffer().bytes(), self.shared.options.buffer_bytes);
+        let buffered = self.shared.buffer().bytes();
+        let limit = self.shared.options.buffer_bytes;
         buffered > limit
             && (buffered / 2 > limit
                 || self.shared.policy.pressure(&self.shared.sizes()) != DiskPressure::Full)
@@ -245,7 +246,8 @@ impl Committer {
     /// Collects queued write batches into one group for a single log write, stopping at the size limit or at
     /// a barrier or stop command.
     fn collect_group(&mut self, commands: &Receiver<CommitterCommand>) -> CommitGroup {
-        let (mut group, mut bytes) = (CommitGroup::default(), 0);
+        let mut group = CommitGroup::default();
+        let mut bytes = 0;
         while bytes < MAX_GROUP_BYTES {
             let Some(command) = self.backlog.pop_front().or_else(|| commands.try_recv().ok()) else { break };
             match command {
@@ -439,10 +441,12 @@ impl Committer {
         if self.bytes_since_disk_check + bytes >= DISK_CHECK_INTERVAL_BYTES
             || self.disk_checked_at.is_none_or(|checked_at| checked_at.elapsed() >= DISK_CHECK_INTERVAL)
         {
-            let (policy, sizes) = (self.shared.policy, self.shared.sizes());
+            let policy = self.shared.policy;
+            let sizes = self.shared.sizes();
             let may_commit = policy.may_commit(&sizes, bytes.max(DISK_CHECK_INTERVAL_BYTES));
             self.compaction_lag = policy.compaction_lag(&sizes);
-            (self.disk_checked_at, self.bytes_since_disk_check) = (may_commit.then(Instant::now), 0);
+            self.disk_checked_at = may_commit.then(Instant::now);
+            self.bytes_since_disk_check = 0;
         }
         self.disk_checked_at.is_some()
     }
@@ -485,7 +489,8 @@ mod tests {
     fn write_rate_converges_to_checkpoint_rate() {
         const MEMTABLE_BYTES: f64 = 64e6;
         for rate in [1e6, 5e6, 20e6] {
-            let (mut lag, mut by_second) = (0.0, Vec::new());
+            let mut lag = 0.0;
+            let mut by_second = Vec::new();
             for _ in 0..60 {
                 let mut written = 0.0;
                 let mut millis = 0.0;
@@ -527,7 +532,8 @@ mod tests {
     fn long_compaction_does_not_stop_writes_of_small_node() {
         use crate::space::{Sizes, SpacePolicy, Trigger};
         let policy = SpacePolicy::new(&crate::options::Options::new(None, 0));
-        let (mut pending_tables, mut elapsed) = (4, Duration::ZERO);
+        let mut pending_tables = 4;
+        let mut elapsed = Duration::ZERO;
         while elapsed < Duration::from_secs(45) {
             let engine = gramme_engine::Usage { pending_tables, ..Default::default() };
             let sizes = Sizes { free: SpacePolicy::UNLIMITED, engine, ..Sizes::default() };
@@ -541,7 +547,8 @@ mod tests {
 
     #[test]
     fn ingest_throttles_writes_only_once_next_checkpoint_is_due() {
-        let (options, mut buffer) = (crate::options::Options::new(None, 0), crate::buffer::Buffer::default());
+        let options = crate::options::Options::new(None, 0);
+        let mut buffer = crate::buffer::Buffer::default();
         buffer.freeze(gramme_log::raw::Position::default());
         buffer.set_checkpoint_progress(INGEST_PROGRESS);
         let value = bytes::Bytes::from(vec![0; 1 << 20]);

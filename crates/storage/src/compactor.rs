@@ -67,8 +67,8 @@ impl Activity {
 
 impl Compactor {
     pub(crate) fn new(shared: Arc<Shared>) -> Self {
-        let (supervised, activity) =
-            (Arc::clone(&shared), Mutex::new(Activity { operations: 0, at: Instant::now() }));
+        let supervised = Arc::clone(&shared);
+        let activity = Mutex::new(Activity { operations: 0, at: Instant::now() });
         let supervisor = Arc::new(move |unfinished| {
             supervised.space().unfinished = unfinished;
             if supervised.is_stopping.load(Ordering::Acquire) {
@@ -116,7 +116,8 @@ impl Compactor {
             self.retry_at = started_at;
         }
         self.shared.space().is_compaction_paused = started_at < self.retry_at;
-        let (before, engine) = (self.shared.sizes(), self.shared.engine());
+        let before = self.shared.sizes();
+        let engine = self.shared.engine();
         let target = self.shared.defrag_target().as_ref().and_then(std::sync::Weak::upgrade);
         let compact = || {
             let mut has_compacted = false;
@@ -181,7 +182,8 @@ impl Compactor {
     }
 
     fn start_pass(&mut self, sizes: Sizes) -> Option<Pass> {
-        let (policy, now) = (self.shared.policy, Instant::now());
+        let policy = self.shared.policy;
+        let now = Instant::now();
         let allowance = policy.allowance(&sizes).bytes;
         let suspected = match self.has_unknown_garbage {
             true => SpacePolicy::UNLIMITED,
@@ -193,7 +195,8 @@ impl Compactor {
         tracing::debug!(?sizes, "disk space is short; reclaiming overwritten and deleted rows");
         self.last_allowance = allowance;
         let mut space = self.shared.space();
-        (space.garbage, space.is_reclaiming) = (0, policy.reclaim(&sizes).is_some());
+        space.garbage = 0;
+        space.is_reclaiming = policy.reclaim(&sizes).is_some();
         Some(Pass { queue: Vec::new(), min_gain, progressed_at: now, has_failed: false })
     }
 
@@ -280,9 +283,10 @@ mod tests {
     }
 
     fn compactor(directory: &tempfile::TempDir, fault: Option<Fault>) -> Compactor {
-        let (directory, engine) =
-            (Directory::lock(directory.path()).expect("a lock"), Arc::new(LargeTables(fault)));
-        let (options, hooks) = (Options::new(None, 0), Hooks::on_commit(|_| ()));
+        let directory = Directory::lock(directory.path()).expect("a lock");
+        let engine = Arc::new(LargeTables(fault));
+        let options = Options::new(None, 0);
+        let hooks = Hooks::on_commit(|_| ());
         let shared = Shared::new(directory, options, [0; 16], (0, engine), Buffer::default(), hooks);
         shared.measure_engine().expect("a size");
         Compactor::new(Arc::new(shared))

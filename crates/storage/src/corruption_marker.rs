@@ -70,7 +70,8 @@ impl CorruptionMarker {
         let mut marker = Self::new(reason);
         for line in rest.lines() {
             let mut words = line.strip_prefix("partition ").into_iter().flat_map(|rest| rest.split(' '));
-            let (prefix, depth) = (words.next().map(str::parse), words.next().map(str::parse));
+            let prefix = words.next().map(str::parse);
+            let depth = words.next().map(str::parse);
             match (prefix, depth, words.next()) {
                 (Some(Ok(prefix)), Some(Ok(depth)), None) => {
                     marker.partitions.insert(PartitionId { prefix, depth });

@@ -77,7 +77,8 @@ impl Defrag {
     /// unreadable row and returns its read error in `Ok`.
     pub(crate) fn copy_batch(&mut self, from: &dyn Engine) -> Result<Option<EngineError>, EngineError> {
         let Some(first) = self.next.take() else { return Ok(None) };
-        let (mut ops, mut bytes) = (Vec::new(), 0);
+        let mut ops = Vec::new();
+        let mut bytes = 0;
         let (rows, max_bytes) = if self.engine.verifies_checksums() {
             (usize::MAX, MAX_RUN_BYTES)
         } else {
@@ -127,9 +128,11 @@ impl Defrag {
             [shared, &bytes[..end]].concat()
         };
         let reads = |distance| reads_at(&key_at(distance));
-        let (mut bad, mut good) = (0, 1);
+        let mut bad = 0;
+        let mut good = 1;
         while good < u128::MAX - start && !reads(good)? {
-            (bad, good) = (good, good.saturating_mul(2));
+            bad = good;
+            good = good.saturating_mul(2);
         }
         while good - bad > 1 {
             let middle = bad + (good - bad) / 2;
@@ -216,7 +219,8 @@ impl DefragPolicy {
     /// Growth is ignored while a defragmentation `is_due`, so that a fluctuating size cannot postpone it forever.
     pub(crate) fn track_shrinking(&mut self, stored: u64, is_due: bool, now: Instant) -> bool {
         if stored < self.reference_bytes - self.reference_bytes / SHRINK_DIVISOR {
-            (self.reference_bytes, self.shrank_at) = (stored, Some(now));
+            self.reference_bytes = stored;
+            self.shrank_at = Some(now);
         } else if !is_due {
             self.reference_bytes = self.reference_bytes.max(stored);
         }
@@ -229,7 +233,9 @@ impl DefragPolicy {
     }
 
     pub(crate) fn record_success(&mut self, engine_bytes: u64, stored: u64) {
-        (self.bytes_after_last, self.stored_at_last, self.failed_at) = (engine_bytes, stored, None);
+        self.bytes_after_last = engine_bytes;
+        self.stored_at_last = stored;
+        self.failed_at = None;
     }
 
     pub(crate) fn record_failure(&mut self) {
@@ -279,7 +285,8 @@ mod tests {
 
     #[test]
     fn data_counts_as_shrinking_until_it_has_settled() {
-        let (mut policy, start) = (DefragPolicy::default(), Instant::now());
+        let mut policy = DefragPolicy::default();
+        let start = Instant::now();
         for (seconds, stored, is_due, expected) in [
             (0, 1_000, false, false),
             (10, 960, false, false),

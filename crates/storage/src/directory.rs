@@ -107,15 +107,15 @@ impl Directory {
         let earlier = quarantine_directories(&self.path);
         let last =
             list(&self.path)?.iter().filter_map(|path| quarantine_number(path)).max().map_or(0, u64::from);
-        let (quarantine, mut pending) =
-            (self.path.join(format!("{QUARANTINE_PREFIX}{}", last + 1)), Vec::from_iter(paths));
+        let quarantine = self.path.join(format!("{QUARANTINE_PREFIX}{}", last + 1));
+        let mut pending = Vec::from_iter(paths);
         while let Some(path) = pending.pop() {
             match fs::symlink_metadata(&path) {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
                 found => found?,
             };
-            let (file, name) =
-                (fs::metadata(&path)?, path.strip_prefix(&self.path).map_err(io::Error::other)?);
+            let file = fs::metadata(&path)?;
+            let name = path.strip_prefix(&self.path).map_err(io::Error::other)?;
             if file.is_dir() {
                 pending.extend(list(&path)?);
                 continue;
@@ -124,7 +124,8 @@ impl Directory {
                 fs::metadata(kept).is_ok_and(|kept| (kept.dev(), kept.ino()) == (file.dev(), file.ino()))
             };
             let kept = earlier.iter().map(|directory| directory.join(name)).find(is_same);
-            let (is_kept, kept) = (kept.is_some(), kept.unwrap_or_else(|| quarantine.join(name)));
+            let is_kept = kept.is_some();
+            let kept = kept.unwrap_or_else(|| quarantine.join(name));
             if !is_kept {
                 create_directories(kept.parent().unwrap_or(&quarantine))?;
                 // Not every file system has hard links.
@@ -146,7 +147,8 @@ impl Directory {
             bytes => bytes,
         };
         for [path, copy_path] in [identity_path(&self.path), self.manifest()].map(with_copy) {
-            let (file, copy) = (read(&path)?, read(&copy_path));
+            let file = read(&path)?;
+            let copy = read(&copy_path);
             if is_valid(&file) {
                 if !copy.is_ok_and(|copy| copy == file) {
                     write_atomically(&copy_path, &file)?;

@@ -218,7 +218,8 @@ impl FilterBuilder {
 
     /// Adds the next batch of keys to the filters. Returns `true` if more keys remain.
     pub(crate) fn read_batch(&mut self, engine: &dyn Engine) -> Result<bool, EngineError> {
-        let (mut remaining, mut next) = (ROWS_PER_BATCH, None);
+        let mut remaining = ROWS_PER_BATCH;
+        let mut next = None;
         engine.range(&self.next, None, &mut |key, header| {
             if remaining == 0 {
                 next = Some(key.to_vec());

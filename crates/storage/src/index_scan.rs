@@ -180,7 +180,8 @@ impl<'a> Chunk<'a> {
             }
             checked.is_ok() && stored.names.len() < limit
         };
-        let (from, to) = (self.range.from.engine_key(), self.range.to.engine_key());
+        let from = self.range.from.engine_key();
+        let to = self.range.to.engine_key();
         match self.range.is_reversed {
             true => self.shared.engine().range_rev(&from, &to, &mut visit)?,
             false => self.shared.engine().range(&from, Some(&to), &mut visit)?,

@@ -106,7 +106,8 @@ impl Options {
 
     /// Returns the limits for the checkpoint of a store that follows `completed` others.
     pub(crate) fn checkpoint_limits(&self, store_id: &[u8; 16], completed: u64) -> CheckpointLimits {
-        let (bytes, interval) = (self.checkpoint_bytes, self.checkpoint_interval);
+        let bytes = self.checkpoint_bytes;
+        let interval = self.checkpoint_interval;
         if !self.has_checkpoint_jitter {
             return CheckpointLimits { bytes, interval };
         }
@@ -149,7 +150,8 @@ mod tests {
         let options = Options { has_checkpoint_jitter: true, ..fixed };
         // The bytes that each of two replicas has received at its checkpoints.
         let [ours, theirs] = [[1; 16], [2; 16]].map(|store_id| {
-            let (mut total, mut totals) = (0_u64, Vec::new());
+            let mut total = 0_u64;
+            let mut totals = Vec::new();
             for completed in 0..200 {
                 let CheckpointLimits { bytes, interval } = options.checkpoint_limits(&store_id, completed);
                 assert!(bytes.abs_diff(fixed.checkpoint_bytes) <= fixed.checkpoint_bytes / 4);

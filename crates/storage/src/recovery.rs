@@ -132,7 +132,8 @@ impl RecoveredStore {
         }
         let mut meta = BTreeMap::new();
         let lost_metadata = !load_meta(engine.as_ref(), &buffer, &mut meta)?;
-        let (engine, repair) = ((manifest.engine, engine), Repair::NotNeeded);
+        let engine = (manifest.engine, engine);
+        let repair = Repair::NotNeeded;
         let recovered = Self { identity, engine, buffer, log, verification, meta, lost_metadata, repair };
         match marker {
             None => recovered.reject_corruption(directory.path()),
@@ -175,8 +176,8 @@ impl RecoveredStore {
         marker.lost_metadata |= self.lost_metadata;
         marker.lost_rows |= self.verification.has_deleted_rows;
         directory.write_corruption_marker(&marker).map_err(OpenError::io(path))?;
-        (self.lost_metadata, self.repair) =
-            (marker.lost_metadata, Repair::Done { has_losses: marker.has_losses() });
+        self.lost_metadata = marker.lost_metadata;
+        self.repair = Repair::Done { has_losses: marker.has_losses() };
         if self.lost_metadata {
             self.retain_meta(options.tolerates_loss)?;
         }
@@ -189,7 +190,8 @@ impl RecoveredStore {
     fn retain_meta(&mut self, keep: fn(&[u8]) -> bool) -> Result<(), EngineError> {
         self.buffer.retain_meta(keep);
         self.meta.retain(|name, _| keep(name));
-        let (engine, mut rows) = (self.engine.1.as_ref(), Vec::new());
+        let engine = self.engine.1.as_ref();
+        let mut rows = Vec::new();
         scan_prefix(engine, &rows::meta_prefix(), &mut |key, _| {
             rows.extend((!self.meta.contains_key(&key[1..])).then(|| EngineOp::Remove(key.to_vec())));
         })?;

@@ -71,7 +71,8 @@ pub(crate) fn find_shared_range(old: &[u8], new: &[u8]) -> Option<(usize, Range<
     // If all changes are on one side of the range, it keeps its distance from the start or the end of the row.
     let aligned = [Some(middle).filter(|_| middle <= old.len()), old.len().checked_sub(new.len() - middle)];
     let aligned = aligned.into_iter().flatten().map(|in_old| (in_old, middle));
-    let (mut best, mut compared) = ((0, 0..0), 0);
+    let mut best = (0, 0..0);
+    let mut compared = 0;
     for (in_old, in_new) in aligned.chain(found.take(MAX_CANDIDATES)) {
         let before = common_suffix(&old[..in_old], &new[..in_new]);
         let range = in_new - before..in_new + common_prefix(&old[in_old..], &new[in_new..]);
@@ -97,7 +98,8 @@ fn common_prefix(a: &[u8], b: &[u8]) -> usize {
 fn common_suffix(a: &[u8], b: &[u8]) -> usize {
     let blocks = a.rchunks_exact(BLOCK_BYTES).zip(b.rchunks_exact(BLOCK_BYTES));
     let equal = BLOCK_BYTES * blocks.take_while(|(a, b)| a == b).count();
-    let (a, b) = (&a[..a.len() - equal], &b[..b.len() - equal]);
+    let a = &a[..a.len() - equal];
+    let b = &b[..b.len() - equal];
     equal + a.iter().rev().zip(b.iter().rev()).take_while(|(a, b)| a == b).count()
 }
 
@@ -120,7 +122,8 @@ mod tests {
             };
             let patches = [(0, 0), (40, 7_000), (7_000, 4), (3_000, 3_100), (22_000, 9_000)];
             for (old, new) in patches.into_iter().flat_map(|old| patches.map(|new| (old, new))) {
-                let (old, new) = (row(1, old), row(3, new));
+                let old = row(1, old);
+                let new = row(3, new);
                 let (offset, range) = find_shared_range(&old, &new).expect("a shared range");
                 assert!(range.len() >= base.len(), "{range:?}");
                 assert!(old[offset..offset + range.len()] == new[range]);

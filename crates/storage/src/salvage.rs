@@ -68,7 +68,8 @@ impl EngineFiles<'_> {
         if !files.is_empty() {
             self.check_space(files.iter().filter_map(|file| Some(file.metadata().ok()?.len())).sum())?;
             tracing::error!(?files, "replacing corrupt tables with copies of their intact blocks");
-            let (had_losses, gaps) = (marker.has_losses(), repair.copy_intact_rows()?);
+            let had_losses = marker.has_losses();
+            let gaps = repair.copy_intact_rows()?;
             let mut hashes = Vec::new();
             for lost in &gaps {
                 self.record_loss(marker, &lost.first, lost.last.as_deref());
@@ -139,7 +140,8 @@ impl EngineFiles<'_> {
         marker.lost_rows = true;
         marker.lost_metadata |= overlaps(&rows::meta_prefix(), &rows::meta_prefix());
         let is_affected = |partition: &&PartitionId| {
-            let ((from, to), record) = (partition.range(), rows::partition_key(**partition));
+            let (from, to) = partition.range();
+            let record = rows::partition_key(**partition);
             let [from, to] = [from, to].map(|hash| rows::hash_start_key(crate::Namespace::Data, hash));
             overlaps(&from, &to) || overlaps(&record, &record)
         };
@@ -165,7 +167,8 @@ impl EngineFiles<'_> {
     }
 
     fn open_unchecked(&self) -> Result<Arc<dyn Engine>, EngineError> {
-        let (path, name) = (self.path(), self.kind.name());
+        let path = self.path();
+        let name = self.kind.name();
         // The memory engine's directory is empty, so it may be omitted when a store is copied.
         if self.kind != EngineKind::Memory
             && !path.try_exists().map_err(|error| EngineError::io(name, "open", &error))?

@@ -43,10 +43,8 @@ impl Range {
     /// bound.
     fn bounds(&self) -> (RowKey, Option<RowKey>) {
         let name = |hash, key| RowKey { namespace: self.namespace, hash, key };
-        let (from, last) = (
-            name(self.first, self.prefix.clone()),
-            if self.prefix.is_empty() { self.last } else { self.first },
-        );
+        let from = name(self.first, self.prefix.clone());
+        let last = if self.prefix.is_empty() { self.last } else { self.first };
         let to = prefix_end(&self.prefix).map(|end| name(last, end.into()));
         let to = to.or_else(|| Some(name(last.checked_add(1)?, Bytes::new())));
         match &self.after {
@@ -74,7 +72,8 @@ enum ScanEntry {
 ///
 /// One extra row is read from each source to determine whether the page is the last.
 pub(crate) fn page(shared: &Shared, range: &Range, limit: usize) -> Result<Page, ReadError> {
-    let (limit, (from, to)) = (limit.clamp(1, usize::MAX - 1), range.bounds());
+    let limit = limit.clamp(1, usize::MAX - 1);
+    let (from, to) = range.bounds();
     if to.as_ref().is_some_and(|to| *to <= from) {
         return Ok(Page::default());
     }
@@ -108,7 +107,9 @@ pub(crate) fn page(shared: &Shared, range: &Range, limit: usize) -> Result<Page,
     // The sort is stable, so deduplication keeps the newest row for each key.
     rows.sort_by(|(one, _), (other, _)| if range.is_reversed { other.cmp(one) } else { one.cmp(other) });
     rows.dedup_by(|(one, _), (other, _)| one == other);
-    let (mut page, mut bytes, mut last) = (Page::default(), 0, None);
+    let mut page = Page::default();
+    let mut bytes = 0;
+    let mut last = None;
     for (index, (name, entry)) in rows.into_iter().enumerate() {
         if index == limit || bytes >= if range.prefix.is_empty() { PAGE_BYTES } else { PAGE_BYTES / 4 } {
             page.next = last;

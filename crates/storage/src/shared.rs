@@ -180,9 +180,10 @@ impl Shared {
             is_compaction_paused,
             is_reclaiming,
         } = *self.space();
-        let (engine, buffer) = (self.engine(), self.buffer());
-        let (buffered, rows) =
-            (buffer.bytes(), buffer.memtables().map(Memtable::checkpoint_bytes).sum::<u64>());
+        let engine = self.engine();
+        let buffer = self.buffer();
+        let buffered = buffer.bytes();
+        let rows = buffer.memtables().map(Memtable::checkpoint_bytes).sum::<u64>();
         drop(buffer);
         let log = self.replay_bytes.load(Ordering::Relaxed);
         let (checkpoint, log) = match (engine.is_persistent(), engine.verifies_checksums()) {
@@ -230,7 +231,8 @@ impl Shared {
     pub(crate) fn is_checkpoint_due(&self) -> bool {
         const LOG_GROWTH_FACTOR: u64 = 4;
         const REBUILT_BYTES_FACTOR: u64 = 128;
-        let (threshold, buffer) = (self.checkpoint_limits().bytes, self.buffer());
+        let threshold = self.checkpoint_limits().bytes;
+        let buffer = self.buffer();
         let is_large = buffer.active_bytes() > threshold || buffer.bytes() > self.options.buffer_bytes;
         let left = self.replay_bytes_left.load(Ordering::Relaxed);
         is_large

@@ -90,7 +90,8 @@ impl SpacePolicy {
 
     /// Returns the writes that the store's caller should accept.
     pub(crate) fn pressure(&self, sizes: &Sizes) -> DiskPressure {
-        let (spare, tables) = (spare(sizes), sizes.engine.pending_tables);
+        let spare = spare(sizes);
+        let tables = sizes.engine.pending_tables;
         let is_stuck = sizes.has_checkpoint_failed || tables >= MAX_TABLES;
         let lacks = |reserved: u64, for_engine: u64| spare < reserved || spare + sizes.log < for_engine;
         // Deletes can use up space faster than a pass frees it.
@@ -202,7 +203,8 @@ impl SpacePolicy {
     ///
     /// A corrupt table can block compactions for hours. With larger tables, only the disk limits the writes meanwhile.
     pub(crate) fn merge_limit(&self, sizes: &Sizes) -> Option<u64> {
-        let (is_due, room) = (sizes.engine.pending_tables > URGENT_TABLES, self.allowance(sizes).bytes);
+        let is_due = sizes.engine.pending_tables > URGENT_TABLES;
+        let room = self.allowance(sizes).bytes;
         (is_due && !self.may_compact(sizes)).then(|| room.min(self.table_bytes).max(room / 8))
     }
 

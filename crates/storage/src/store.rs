@@ -363,7 +363,8 @@ impl Store {
             return Ok(buffered);
         }
         add(&self.shared.counters.engine_reads, 1);
-        let (engine, key) = (self.shared.engine(), name.engine_key());
+        let engine = self.shared.engine();
+        let key = name.engine_key();
         let engine = engine.as_ref();
         let Some(header) = engine.get(&key)? else {
             // A checkpoint may just have removed it, or the filter had a false positive.
@@ -456,7 +457,8 @@ impl Store {
     /// Returns what the repair of the store is waiting for, or `None` if the store is not known to be corrupt.
     #[must_use]
     pub fn repair_need(&self) -> Option<RepairNeed> {
-        let (condition, free) = ((*self.shared.repair())?, || self.shared.sizes().free);
+        let condition = (*self.shared.repair())?;
+        let free = || self.shared.sizes().free;
         Some(match condition {
             RepairCondition::FreeBytes(bytes) if bytes > free() => {
                 RepairNeed::Space(bytes.saturating_sub(free()))
@@ -541,8 +543,8 @@ impl Store {
     #[must_use]
     pub fn stats(&self) -> Stats {
         let disk_full = u64::from(self.disk_pressure() != DiskPressure::Normal);
-        let (counters, disk_space) =
-            (&self.shared.counters, self.shared.directory.disk_space().unwrap_or_default());
+        let counters = &self.shared.counters;
+        let disk_space = self.shared.directory.disk_space().unwrap_or_default();
         Stats {
             commitlog_batches: read(&counters.batches),
             commitlog_writes: read(&counters.log_writes),
@@ -573,7 +575,9 @@ impl Drop for Store {
 
 fn partition_rows(buffer: &Buffer) -> BTreeMap<PartitionId, PartitionRow> {
     let rows = buffer.partitions.iter().map(|(partition, state)| {
-        let (total, record, deltas) = (state.total, state.record.clone(), state.deltas.clone());
+        let total = state.total;
+        let record = state.record.clone();
+        let deltas = state.deltas.clone();
         (*partition, PartitionRow { total, record, deltas, leaves: BTreeMap::new() })
     });
     rows.collect()

@@ -134,7 +134,8 @@ fn read(path: &Path, offset: &mut u64, end: u64) -> io::Result<Vec<PathBuf>> {
     if fs::metadata(path)?.is_dir() {
         return list(path);
     }
-    let (file, mut bytes) = (File::open(path)?, vec![0; end.min(READ_BYTES as u64) as usize]);
+    let file = File::open(path)?;
+    let mut bytes = vec![0; end.min(READ_BYTES as u64) as usize];
     while *offset < end
         && let count @ 1.. = file.read_at(&mut bytes, *offset)?
     {
@@ -145,8 +146,10 @@ fn read(path: &Path, offset: &mut u64, end: u64) -> io::Result<Vec<PathBuf>> {
 
 /// Copies a file with zeros in place of its unreadable blocks. Returns the end of the last such block, or 0.
 pub(crate) fn copy_readable_blocks(from: &Path, to: &Path) -> io::Result<u64> {
-    let (length, copy) = (fs::metadata(from)?.len(), private_options().create(true).truncate(true).open(to)?);
-    let (mut block, mut damage_end) = ([0; BLOCK_BYTES], 0);
+    let length = fs::metadata(from)?.len();
+    let copy = private_options().create(true).truncate(true).open(to)?;
+    let mut block = [0; BLOCK_BYTES];
+    let mut damage_end = 0;
     for offset in (0..length).step_by(BLOCK_BYTES) {
         let block = &mut block[..(length - offset).min(BLOCK_BYTES as u64) as usize];
         match File::open(from).and_then(|file| file.read_exact_at(block, offset)) {

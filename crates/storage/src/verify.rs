@@ -326,7 +326,8 @@ impl Reader<'_> {
     }
 
     fn read(&self, from: &[u8], to: Option<&[u8]>) -> Result<ScanTotals, EngineError> {
-        let (mut found, mut failed) = (ScanTotals::default(), None);
+        let mut found = ScanTotals::default();
+        let mut failed = None;
         self.engine.range(from, to, &mut |key, header| {
             let read = RowKey::from_engine_key(key)
                 .map_or(Ok(()), |name| self.read_row(&mut found, name, key, &header));

@@ -98,7 +98,8 @@ fn rolled_back_engine_is_detected() {
     let mut fixture = TestStore::new(EngineKind::Sled);
     fixture.put("key", 10, true);
     fixture.close();
-    let (now, earlier) = (fixture.path().join("engine"), fixture.path().with_file_name("earlier"));
+    let now = fixture.path().join("engine");
+    let earlier = fixture.path().with_file_name("earlier");
     copy_dir(&now, &earlier);
     fixture.reopen();
     fixture.commit(vec![BatchOp::Meta { name: "name".into(), value: "newer".into() }], true);
@@ -213,7 +214,8 @@ fn references_after_corrupt_batch_are_dropped() {
     each_on_disk(|engine| {
         let mut fixture = TestStore::new(engine);
         (0..4).for_each(|_| fixture.patch("hash", 20_000));
-        let ((hash, key), other) = (object("hash"), object("other"));
+        let (hash, key) = object("hash");
+        let other = object("other");
         let mut ops = vec![fixture.row(hash, &key, common::patched_value(hash, 20_000, 5))];
         ops.extend(common::change(&mut common::Leaves::new(), other.0, &other.1, None, Some("value".into())));
         fixture.commit(ops, true);

@@ -270,7 +270,8 @@ fn corruption_in_running_store_is_repaired_on_reopen() {
     fixture.adopt(opened);
     fixture.store().clear_corruption_marker();
     // A block holds ten rows, and a sequential scan fails one or two rows before a corrupt block.
-    let (all, left) = (expected.len(), read(&fixture));
+    let all = expected.len();
+    let left = read(&fixture);
     assert!(
         (all - 12 * 7..=readable).contains(&left),
         "of {all} rows, {readable} could be read, and {left} are left"

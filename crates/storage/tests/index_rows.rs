@@ -40,12 +40,14 @@ fn scan(fixture: &TestStore, mut range: IndexRange, limit: usize) -> (Vec<RowKey
 #[test]
 fn scans_match_model_across_checkpoints_and_restarts() {
     for &engine in EngineKind::ALL {
-        let (mut fixture, mut model, mut rng) =
-            (TestStore::new(engine), BTreeSet::new(), ChaCha8Rng::seed_from_u64(1));
+        let mut fixture = TestStore::new(engine);
+        let mut model = BTreeSet::new();
+        let mut rng = ChaCha8Rng::seed_from_u64(1);
         fixture.put("object", 10, true);
         for round in 0..40 {
-            let (build, first, is_put) =
-                (rng.random_range(0..3), rng.random_range(0..3_000), rng.random_range(0..5) > 1);
+            let build = rng.random_range(0..3);
+            let first = rng.random_range(0..3_000);
+            let is_put = rng.random_range(0..5) > 1;
             let names = (first..first + rng.random_range(1..2_500)).map(|number| row(build, number));
             let change = |name: RowKey| match is_put {
                 true => put(model.replace(name.clone()).unwrap_or(name)),

@@ -49,7 +49,8 @@ fn last_frame(segment: &[u8]) -> usize {
 
 /// Sets the byte at `offset` in the last batch of a log segment, and corrects the batch's checksum.
 fn change_last_batch(segment: &mut [u8], offset: usize, value: u8) {
-    let (batch, end) = (last_frame(segment) + 32, frames_end(segment));
+    let batch = last_frame(segment) + 32;
+    let end = frames_end(segment);
     segment[batch + offset] = value;
     let checksum = crc32fast::hash(&[&STORE_ID[..], &segment[batch..end]].concat());
     segment[batch - 4..batch].copy_from_slice(&checksum.to_le_bytes());
@@ -58,7 +59,8 @@ fn change_last_batch(segment: &mut [u8], offset: usize, value: u8) {
 #[test]
 fn newer_file_is_refused() {
     let mut fixture = crashed_store();
-    let (identity, manifest) = (fixture.path().join("IDENTITY"), fixture.path().join("MANIFEST"));
+    let identity = fixture.path().join("IDENTITY");
+    let manifest = fixture.path().join("MANIFEST");
     // The offsets are those of each file's version and of its engine code.
     let segment = fixture.newest_segment();
     for (path, offset) in [(&identity, 8), (&identity, 29), (&manifest, 8), (&manifest, 59), (&segment, 7)] {
@@ -157,7 +159,8 @@ fn store_remembers_its_highest_version() {
     fixture.options.supported_version = ClusterVersion::LATEST;
     assert_refused(&fixture);
     // The version is known even if the log no longer contains the batch.
-    let (log, moved) = (fixture.path().join("log"), fixture.path().join("moved"));
+    let log = fixture.path().join("log");
+    let moved = fixture.path().join("moved");
     fs::rename(&log, &moved).expect("a log");
     assert_refused(&fixture);
     fs::rename(&moved, &log).expect("a log");

@@ -42,7 +42,8 @@ fn batch_that_waits_for_checkpoint_is_replayed() {
     fixture.crash();
     // The replayed row overfills the buffer, so the next batch is encoded and then requests a checkpoint.
     fixture.options.buffer_bytes = 10_000;
-    let (watcher, (done, checkpoints)) = (CommitWatcher::default(), mpsc::channel());
+    let watcher = CommitWatcher::default();
+    let (done, checkpoints) = mpsc::channel();
     let hooks = watcher.hooks(move |event| {
         if matches!(event, Event::CheckpointDone) {
             let _ = done.send(());

@@ -236,7 +236,8 @@ fn defrag_does_not_start_while_data_shrinks() {
 fn only_obsolete_engine_directories_are_removed() {
     let mut fixture = TestStore::new(EngineKind::Sled);
     fixture.put("key", 10, true);
-    let (ours, left) = (["engine.bak", "engine-old"], ["engine-7", "engine-1"]);
+    let ours = ["engine.bak", "engine-old"];
+    let left = ["engine-7", "engine-1"];
     for name in ours.into_iter().chain(left) {
         std::fs::create_dir(fixture.path().join(name)).expect("a directory");
     }
@@ -579,8 +580,9 @@ fn scan_merges_buffer_and_engine_in_order() {
 #[test]
 fn prefix_scan_merges_buffer_and_engine_in_both_directions() {
     for_each_engine(|engine| {
-        let (fixture, mut rng, mut model) =
-            (TestStore::new(engine), ChaCha8Rng::seed_from_u64(6), BTreeMap::new());
+        let fixture = TestStore::new(engine);
+        let mut rng = ChaCha8Rng::seed_from_u64(6);
+        let mut model = BTreeMap::new();
         for round in 0..200 {
             let key: bytes::Bytes =
                 (0..rng.random_range(1..4)).map(|_| [0, 1, 255][rng.random_range(0..3)]).collect();

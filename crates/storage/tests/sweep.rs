@@ -75,7 +75,8 @@ impl<'a> Run<'a> {
 
     fn write(&mut self, count: u64) -> Option<()> {
         for _ in 0..count {
-            let (write, (hash, key, new)) = (*self.writes, nth_write(*self.writes));
+            let write = *self.writes;
+            let (hash, key, new) = nth_write(*self.writes);
             let old = self.store.get(&name(hash, &key)).ok()?;
             let mut ops = change(&mut self.leaves, hash, &key, old.as_ref(), new);
             ops.push(BatchOp::Meta { name: write.to_string().into(), value: Bytes::new() });
@@ -97,7 +98,8 @@ impl<'a> Run<'a> {
     /// Waits for a condition. After the fault it may never hold, so the wait then lasts only for the store's retry.
     fn wait(&self, condition: impl Fn() -> bool) -> Option<()> {
         let patience = Duration::from_millis(if env::var_os("FAULT_LASTS").is_some() { 100 } else { 2_500 });
-        let (started_at, flag) = (Instant::now(), env::var_os("FAULT_FLAG").map(PathBuf::from));
+        let started_at = Instant::now();
+        let flag = env::var_os("FAULT_FLAG").map(PathBuf::from);
         while !condition() {
             if self.watcher.has_failed() {
                 println!("failed");
@@ -116,7 +118,8 @@ impl<'a> Run<'a> {
 #[test]
 fn workload() {
     let Some(path) = env::var_os("FAULT_DIR").map(PathBuf::from) else { return };
-    let (options, mut writes) = (options(&path), INITIAL_WRITES);
+    let options = options(&path);
+    let mut writes = INITIAL_WRITES;
     let is_fjall = options.engine == Some(EngineKind::Fjall);
     let compact = |mut run: Run<'_>| {
         (0..4).try_for_each(|_| run.write(3).and_then(|()| run.checkpoint()))?;
@@ -164,7 +167,8 @@ impl Sweep {
         cc.args(["-shared", "-fPIC", "tests/sweep.c", "-ldl", "-o"])
             .arg(sweep.directory.path().join("sweep.so"));
         assert!(cc.status().expect("a C compiler").success());
-        let (path, mut writes) = (sweep.directory.path().join(engine), 0);
+        let path = sweep.directory.path().join(engine);
+        let mut writes = 0;
         Store::create(&path, [1; 16], &options(&path)).expect("a new store");
         let mut run = Run::start(&path, options(&path), &mut writes).expect("a store");
         run.write(KEYS)
@@ -267,7 +271,8 @@ fn check_store(path: &Path, output: &str) -> Result<(), String> {
 #[test]
 fn store_survives_the_failure_of_any_file_operation() {
     let full = env::var("GRAMME_FULL_SWEEP").ok();
-    let (sweep, mut faults) = (Sweep::new(full.as_deref().unwrap_or("fjall")), Vec::new());
+    let sweep = Sweep::new(full.as_deref().unwrap_or("fjall"));
+    let mut faults = Vec::new();
     for errno in [Errno::IO, Errno::NOSPC] {
         let output = sweep.run(Fault { errno, at: u32::MAX.into(), lasts: false }).expect("no fault");
         assert!(!output.contains("\nerror ") && !output.contains("\nfailed"), "{output}");
@@ -281,7 +286,8 @@ fn store_survives_the_failure_of_any_file_operation() {
     } else {
         gramme_base::test_size!(quick: 31 * SAMPLE_STRIDE, full: SAMPLE_STRIDE)
     });
-    let (count, faults) = (faults.len(), Mutex::new(faults));
+    let count = faults.len();
+    let faults = Mutex::new(faults);
     let run = || {
         let results =
             std::iter::from_fn(|| faults.lock().expect("no panic").next()).map(|fault| sweep.run(fault));

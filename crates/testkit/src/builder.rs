@@ -274,7 +274,8 @@ impl TestCluster {
     fn insert_proxy(&mut self) -> anyhow::Result<()> {
         let mut addresses = Vec::new();
         for at in 0..self.nodes() {
-            let (named, listens) = (self.quic_address(at), format!("127.0.0.1:{}", free_port()?));
+            let named = self.quic_address(at);
+            let listens = format!("127.0.0.1:{}", free_port()?);
             let settings = fs::read_to_string(self.config(at))?;
             ensure!(settings.contains(named), "{named} is missing in gramme.toml");
             let moved = settings.replace(named, &listens);

@@ -28,14 +28,16 @@ impl Shim {
     /// Compiles the library.
     pub fn build() -> anyhow::Result<Self> {
         let temporary = tempfile::tempdir()?;
-        let (library, switch) = (temporary.path().join("disk.so"), temporary.path().join("switch"));
+        let library = temporary.path().join("disk.so");
+        let switch = temporary.path().join("switch");
         compile_library("crates/testkit/src/disk.c", &library)?;
         Ok(Self { library, switch, _temporary: temporary })
     }
 
     /// Starts a stopped node with the shim and further arguments.
     pub fn restart(&self, cluster: &mut TestCluster, at: usize, args: &[&str]) -> anyhow::Result<()> {
-        let (library, switch) = (text(&self.library), text(&self.switch));
+        let library = text(&self.library);
+        let switch = text(&self.switch);
         cluster.restart_with_environment(
             at,
             &cluster.options.gramme.clone(),
@@ -51,7 +53,8 @@ impl Shim {
 
     /// Makes some bytes of `file` unreadable.
     pub fn break_bytes(&self, file: &Path, bytes: Range<u64>) -> anyhow::Result<()> {
-        let (name, inode) = (file.file_name().context("no file name")?.display(), fs::metadata(file)?.ino());
+        let name = file.file_name().context("no file name")?.display();
+        let inode = fs::metadata(file)?.ino();
         self.break_disk(&format!("read {inode} {} {} /{name}", bytes.start, bytes.end))
     }
 

@@ -39,7 +39,8 @@ impl TrustedCa {
     pub(crate) fn read(path: &Path) -> anyhow::Result<Arc<Self>> {
         let pem = std::fs::read(path)?;
         // The file has two certificates during a rotation.
-        let (mut roots, mut certificates) = (RootCertStore::empty(), Vec::new());
+        let mut roots = RootCertStore::empty();
+        let mut certificates = Vec::new();
         for certificate in CertificateDer::pem_slice_iter(&pem) {
             let certificate = certificate?;
             certificates.push(Certificate::from_der(&certificate).to_owned());

@@ -57,8 +57,11 @@ impl Proxy {
         let listen: Vec<SocketAddr> = nodes.iter().map(|(_, listens)| *listens).collect();
         for (to, (named, listens)) in nodes.iter().enumerate() {
             let front = bind(*named)?;
-            let (connectors, target, stop) = (listen.clone(), *listens, Arc::clone(&stop));
-            let (faults, late) = (Arc::clone(&faults), late.clone());
+            let connectors = listen.clone();
+            let target = *listens;
+            let stop = Arc::clone(&stop);
+            let faults = Arc::clone(&faults);
+            let late = late.clone();
             let forwarder =
                 move |from, to| Forwarder { faults: Arc::clone(&faults), from, to, delayed: late.clone() };
             std::thread::spawn(move || {
@@ -67,8 +70,10 @@ impl Proxy {
                     let from = connectors.iter().position(|connector| *connector == source).unwrap_or(others);
                     let back = bind(([127, 0, 0, 1], 0).into()).expect("an ephemeral port is free");
                     // Replies go to the connecting node, from the address that it connected to.
-                    let (receiver, sender) = (Arc::clone(&back), Arc::clone(&front));
-                    let (replies, stop) = (forwarder(to, from), Arc::clone(&stop));
+                    let receiver = Arc::clone(&back);
+                    let sender = Arc::clone(&front);
+                    let replies = forwarder(to, from);
+                    let stop = Arc::clone(&stop);
                     std::thread::spawn(move || {
                         pump(&receiver, &stop, |_, bytes| replies.forward(&sender, source, bytes));
                     });

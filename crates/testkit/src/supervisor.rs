@@ -58,7 +58,8 @@ pub fn run_current_test(timeout: Duration) -> anyhow::Result<()> {
     let exclusive = name.ends_with("_on_idle_machine").then(|| MACHINE.write());
     let _shared = exclusive.is_none().then(|| MACHINE.read());
     let directory = tempfile::tempdir()?;
-    let (started, output) = (directory.path().join("started"), directory.path().join("output"));
+    let started = directory.path().join("started");
+    let output = directory.path().join("output");
     let writer = File::create(&output)?;
     let reader = File::open(&output)?;
     let mut child = Command::new(std::env::current_exe()?)

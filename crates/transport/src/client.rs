@@ -55,7 +55,8 @@ impl Client {
     /// If `node` is `None`, any node of the cluster is accepted at these addresses.
     #[must_use]
     pub fn new(connector: &Arc<Connector>, node: Option<NodeId>, addresses: Vec<String>) -> Self {
-        let (connector, addresses) = (Arc::clone(connector), addresses.into());
+        let connector = Arc::clone(connector);
+        let addresses = addresses.into();
         Self {
             inner: Arc::new(Inner {
                 connector,
@@ -156,7 +157,8 @@ async fn connect_to_host(
         Err(error) => return drop(result_tx.send(Err(ConnectError::Failed(format!("{name}: {error}"))))),
     };
     for address in addresses {
-        let (connector, result_tx) = (Arc::clone(&connector), result_tx.clone());
+        let connector = Arc::clone(&connector);
+        let result_tx = result_tx.clone();
         tokio::spawn(async move {
             drop(result_tx.send(connector.connect(address, node).await.map(ConnectionGuard)));
         });

@@ -180,7 +180,8 @@ mod tests {
         limits.max_connections.store(8, Ordering::Relaxed);
         let connect =
             |client| Vec::from_iter(std::iter::from_fn(|| limits.try_acquire_connection(NodeId(client))));
-        let (mut first, second) = (connect(1), connect(2));
+        let mut first = connect(1);
+        let second = connect(2);
         assert_eq!((first.len(), second.len(), limits.rejected.load(Ordering::Relaxed)), (6, 2, 2));
         first.truncate(2);
         assert_eq!(connect(2).len(), 4);

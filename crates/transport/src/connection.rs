@@ -389,7 +389,8 @@ impl Connection {
             return;
         }
         if code == PROTOCOL_VIOLATION {
-            let (role, address) = (&self.inner.role, self.inner.quic.remote_address());
+            let role = &self.inner.role;
+            let address = self.inner.quic.remote_address();
             tracing::warn!(%address, ?role, reason, "closed a connection because of a protocol violation");
         }
         let _ = self.inner.close_reason.set(reason.to_owned());
@@ -711,7 +712,8 @@ async fn receive_large(connection: Connection, events: mpsc::Sender<ConnectionEv
     loop {
         let Ok(permit) = Arc::clone(&semaphore).acquire_owned().await else { return };
         let Ok(stream) = connection.inner.quic.accept_uni().await else { return };
-        let (connection, events) = (connection.clone(), events.clone());
+        let connection = connection.clone();
+        let events = events.clone();
         tokio::spawn(async move {
             let _slot = permit;
             match tokio::time::timeout(large_frame_timeout(&connection), read_large(&connection, stream))
@@ -751,7 +753,8 @@ async fn read_large(
 ) -> Result<(Frame, Option<BytePermit>), LargeError> {
     let violation = |reason: &str| LargeError::Violation(reason.to_owned());
     let mut decoder = Decoder::new(connection.inner.max_frame);
-    let (mut frames, mut permit) = (Vec::new(), None::<BytePermit>);
+    let mut frames = Vec::new();
+    let mut permit = None::<BytePermit>;
     while let Some(chunk) =
         stream.read_chunk(LARGE_FRAME_THRESHOLD_BYTES, true).await.map_err(|_| LargeError::Broken)?
     {
@@ -787,7 +790,10 @@ async fn read_large(
 /// nodes, pings would cost more than all other traffic.
 async fn monitor_liveness(connection: Connection, sink: EventSink) {
     let EventSink { events, started_at, .. } = &sink;
-    let (mut counted, mut awaiting_ack, mut silence, mut idle_ticks) = ((0, 0), false, 0, 0);
+    let mut counted = (0, 0);
+    let mut awaiting_ack = false;
+    let mut silence = 0;
+    let mut idle_ticks = 0;
     let mut last_tick = Instant::now();
     let past = started_at.elapsed().as_millis() / LIVENESS_CHECK_INTERVAL.as_millis() + 1;
     let next = *started_at + LIVENESS_CHECK_INTERVAL * u32::try_from(past).unwrap_or(u32::MAX);

@@ -127,7 +127,8 @@ impl Endpoint {
         let credentials = watch::Sender::new(credentials);
         let max_client_frame = listen.unwrap_or(0).min(MAX_FRAME_BYTES);
         let listens = listen.is_some();
-        let (join_limiter, client_limits) = (ConnectionLimiter::new(), ClientLimits::new());
+        let join_limiter = ConnectionLimiter::new();
+        let client_limits = ClientLimits::new();
         let bound = Self {
             endpoint,
             credentials,
@@ -371,7 +372,8 @@ async fn accept_loop(endpoint: Endpoint) {
             incoming.refuse();
             continue;
         };
-        let (endpoint, in_flight) = (endpoint.clone(), Arc::clone(&in_flight));
+        let endpoint = endpoint.clone();
+        let in_flight = Arc::clone(&in_flight);
         in_flight.fetch_add(1, Ordering::Relaxed);
         let (runtime, sink) = endpoint.runtimes.acquire();
         runtime.spawn(async move {

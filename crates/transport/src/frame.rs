@@ -184,10 +184,13 @@ fn decode_frame(rest: &mut &[u8], max_frame_bytes: usize) -> Result<Option<Frame
         return Err(FrameError::Length(length));
     }
     let Some((mut frame, after)) = after.split_at_checked(length as usize) else { return Ok(None) };
-    let (code, flags) = (frame.get_u8(), frame.get_u8());
+    let code = frame.get_u8();
+    let flags = frame.get_u8();
     let kind = Kind::ALL.into_iter().find(|kind| kind.code() == code && flags == 0);
     let kind = kind.ok_or(FrameError::Kind(code, flags))?;
-    let (method, id, ttl) = (frame.get_u16_le(), frame.get_u64_le(), frame.get_u32_le());
+    let method = frame.get_u16_le();
+    let id = frame.get_u64_le();
+    let ttl = frame.get_u32_le();
     *rest = after;
     Ok(Some(Frame { kind, method, id, ttl, body: Bytes::copy_from_slice(frame) }))
 }
@@ -215,7 +218,8 @@ mod tests {
         let sent = [frame(b""), frame(b"hello"), Frame::control(Kind::Ping, 9)];
         sent.iter().for_each(|frame| frame.encode(&mut bytes));
         for size in 1..bytes.len() {
-            let (mut decoder, mut frames) = (Decoder::new(100), Vec::new());
+            let mut decoder = Decoder::new(100);
+            let mut frames = Vec::new();
             bytes.chunks(size).for_each(|piece| decoder.feed(piece, &mut frames).expect("frames"));
             assert!(frames == sent && decoder.is_empty(), "pieces of {size}");
         }

@@ -5,7 +5,8 @@ use crate::frame::Decoder;
 /// the same bytes.
 pub fn frames(input: &[u8]) {
     let mut decoder = Decoder::new(1 << 16);
-    let (mut frames, mut out) = (Vec::new(), Vec::new());
+    let mut frames = Vec::new();
+    let mut out = Vec::new();
     let piece = usize::from(input.first().copied().unwrap_or(0)) + 1;
     let is_valid = input.chunks(piece).all(|piece| decoder.feed(piece, &mut frames).is_ok());
     frames.iter().for_each(|frame| frame.encode(&mut out));

@@ -141,7 +141,8 @@ pub async fn send_join_request(
     let connection = connected.map_err(|_| ConnectError::TimedOut)?.map_err(connect_error)?;
     let peer = peer_identity(&connection).map_err(connect_error)?;
     if !matches!(peer.role, Role::Node(_)) || peer.cluster != trust_anchor.cluster {
-        let (expected, found) = (format!("a node of {}", trust_anchor.cluster), peer.role.uri(&peer.cluster));
+        let expected = format!("a node of {}", trust_anchor.cluster);
+        let found = peer.role.uri(&peer.cluster);
         return Err(ConnectError::WrongPeer { expected, found });
     }
     let signature = key.sign(&challenge(&connection)?).map_err(connect_error)?;

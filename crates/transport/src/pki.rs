@@ -173,7 +173,8 @@ impl CertificateAuthority {
                 "the cluster name {cluster:?} must be ASCII, and must not contain a slash"
             )));
         }
-        let (certificate, key) = (certificate.into(), key.into());
+        let certificate = certificate.into();
+        let key = key.into();
         let issuer = Issuer::new(parameters(cluster), KeyPair::from_pem(&key)?);
         Ok(Self { cluster: cluster.to_owned(), issuer, certificate, key })
     }

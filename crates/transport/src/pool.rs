@@ -71,7 +71,8 @@ impl Pool {
         body: impl Into<Bytes>,
         timeout: Duration,
     ) -> Result<Bytes, RequestError> {
-        let (started_at, client) = (Instant::now(), self.client(server.to_string()));
+        let started_at = Instant::now();
+        let client = self.client(server.to_string());
         let rpc = tokio::time::timeout(timeout, client.rpc()).await.map_err(|_| ConnectError::TimedOut)??;
         match rpc.call(0, body.into(), timeout.saturating_sub(started_at.elapsed())).await? {
             (METHOD_BUSY, _) => Err(RequestError::Busy),

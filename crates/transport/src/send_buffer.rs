@@ -106,7 +106,8 @@ impl SendBuffer {
         if buffer.closed {
             return Err(SendError::Closed);
         }
-        let (start, frames) = (buffer.bytes.len(), buffer.frames);
+        let start = buffer.bytes.len();
+        let frames = buffer.frames;
         let body_at = header.encode(&mut buffer.bytes);
         encode(&mut buffer.bytes);
         let length = buffer.bytes.len() - body_at;
@@ -210,7 +211,8 @@ mod tests {
 
     #[tokio::test]
     async fn guard_is_held_until_frame_is_written_or_dropped() {
-        let (buffer, guard) = (SendBuffer::new(1 << 20, 100, None), Arc::new(()));
+        let buffer = SendBuffer::new(1 << 20, 100, None);
+        let guard = Arc::new(());
         let push = || {
             let guard: SendGuard = Box::new(Arc::clone(&guard));
             buffer

@@ -108,7 +108,8 @@ impl Server {
             };
             let mut in_flight_bytes: usize = in_flight.values().map(|in_flight| in_flight.bytes).sum();
             for frame in frames {
-                let (id, bytes) = ((connection.id(), frame.id), frame.body.len());
+                let id = (connection.id(), frame.id);
+                let bytes = frame.body.len();
                 if frame.kind == Kind::Cancel {
                     in_flight_bytes -= in_flight.remove(&id).map_or(0, |in_flight| in_flight.bytes);
                 }
@@ -128,9 +129,10 @@ impl Server {
                     continue;
                 }
                 in_flight_bytes += bytes;
-                let (from, attribute) = (connection.role().clone(), connection.attribute().clone());
-                let (handler, request) =
-                    (Arc::clone(&handler), Request { from, attribute, body: frame.body });
+                let from = connection.role().clone();
+                let attribute = connection.attribute().clone();
+                let handler = Arc::clone(&handler);
+                let request = Request { from, attribute, body: frame.body };
                 let work =
                     async move { handler(request).await.map(Into::into).map_err(|error| error.to_string()) };
                 let timeout = Duration::from_micros(if frame.ttl == 0 { u64::MAX } else { frame.ttl.into() });

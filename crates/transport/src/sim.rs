@@ -114,7 +114,8 @@ impl Inner {
     /// Each direction has its own random number generator, so its behavior does not depend on traffic in
     /// other directions.
     fn path(&mut self, from: SocketAddr, to: SocketAddr) -> &mut SimPath {
-        let (seed, conditions) = (self.seed, self.default_conditions);
+        let seed = self.seed;
+        let conditions = self.default_conditions;
         self.paths.entry((from, to)).or_insert_with(|| {
             let key = blake3::hash(format!("{seed} {from} {to}").as_bytes());
             let rng = ChaCha8Rng::from_seed(*key.as_bytes());
@@ -144,7 +145,8 @@ impl SimNetwork {
     /// clock it should use.
     #[must_use]
     pub fn new(seed: u64, default_conditions: Conditions) -> Self {
-        let (sockets, paths) = (BTreeMap::new(), BTreeMap::new());
+        let sockets = BTreeMap::new();
+        let paths = BTreeMap::new();
         let inner = Inner {
             seed,
             default_conditions,

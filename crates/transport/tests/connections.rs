@@ -94,7 +94,8 @@ fn request(id: u64, size: usize) -> Frame {
 #[tokio::test]
 async fn frames_of_any_size_arrive_in_both_directions() {
     let ca = create_ca();
-    let (mut a, mut b) = (node(&ca), node(&ca));
+    let mut a = node(&ca);
+    let mut b = node(&ca);
     let connection = a.endpoint.connect(b.address(), Protocol::Node, b.node).await.expect("a connection");
     let back = b.wait_established().await;
     assert_eq!(
@@ -119,7 +120,8 @@ async fn frames_of_any_size_arrive_in_both_directions() {
 
 #[tokio::test]
 async fn connection_requires_matching_ca_role_and_node_id() {
-    let (ours, theirs) = (create_ca(), create_ca());
+    let ours = create_ca();
+    let theirs = create_ca();
     let mut server = node(&ours);
     let address = server.address();
     // A node of another cluster with the same name.
@@ -168,7 +170,8 @@ async fn client_cannot_impersonate_node() {
     let mut pretender = side(&ca, &ca.issue_client("pretender").expect("a client"), true);
     let honest = client(&ca);
     assert!(honest.endpoint.connect(pretender.address(), Protocol::Client, None).await.is_err());
-    let (mut a, b) = (node(&ca), node(&ca));
+    let mut a = node(&ca);
+    let b = node(&ca);
     // The client may see the connection as open until the peer has checked its certificate.
     if pretender.endpoint.connect(a.address(), Protocol::Node, a.node).await.is_ok() {
         pretender.wait_closed().await;
@@ -184,7 +187,8 @@ async fn client_cannot_impersonate_node() {
 #[tokio::test]
 async fn peer_shutdown_is_detected() {
     let ca = create_ca();
-    let (a, b) = (node(&ca), node(&ca));
+    let a = node(&ca);
+    let b = node(&ca);
     let mut a = a;
     a.endpoint.connect(b.address(), Protocol::Node, b.node).await.expect("a connection");
     b.endpoint.close().await;
@@ -220,7 +224,8 @@ async fn dispatch_replies(mut client: Side, rpc: RpcClient) {
 #[tokio::test]
 async fn call_returns_at_most_one_reply() {
     let ca = create_ca();
-    let (server, client) = (node(&ca), client(&ca));
+    let server = node(&ca);
+    let client = client(&ca);
     let connection =
         client.endpoint.connect(server.address(), Protocol::Client, server.node).await.expect("a connection");
     let server_endpoint = server.endpoint.clone();
@@ -243,7 +248,8 @@ async fn call_returns_at_most_one_reply() {
 #[tokio::test]
 async fn send_fails_immediately_when_buffer_is_full() {
     let ca = create_ca();
-    let (a, b) = (node(&ca), node(&ca));
+    let a = node(&ca);
+    let b = node(&ca);
     let connection = a.endpoint.connect(b.address(), Protocol::Node, b.node).await.expect("a connection");
     // `b` does not read, so its queue of events is soon full.
     let mut sent = 0_usize;
@@ -268,7 +274,8 @@ async fn connection_survives_renewal_but_not_ca_removal() {
         first.endpoint.connect(server.address(), Protocol::Client, server.node).await.expect("a connection");
     server.wait_established().await;
     let credentials = |ca: &CertificateAuthority, issued: &IssuedCertificate| {
-        let (certificate, key) = (issued.certificate.as_bytes(), issued.key.as_bytes());
+        let certificate = issued.certificate.as_bytes();
+        let key = issued.key.as_bytes();
         Arc::new(Credentials::from_pem(ca.certificate().as_bytes(), certificate, key).expect("credentials"))
     };
     // Credentials of another node are rejected, and nothing is changed.
@@ -295,7 +302,8 @@ async fn connection_survives_renewal_but_not_ca_removal() {
 #[tokio::test]
 async fn full_send_buffer_still_accepts_small_replies() {
     let ca = create_ca();
-    let (mut node, client) = (node(&ca), client(&ca));
+    let mut node = node(&ca);
+    let client = client(&ca);
     client.endpoint.connect(node.address(), Protocol::Client, None).await.expect("a connection");
     let connection = node.wait_established().await;
     let reply =
@@ -308,7 +316,8 @@ async fn full_send_buffer_still_accepts_small_replies() {
 #[tokio::test]
 async fn request_without_receive_memory_fails_as_busy() {
     let ca = create_ca();
-    let (node, mut client) = (node(&ca), client(&ca));
+    let node = node(&ca);
+    let mut client = client(&ca);
     node.endpoint.set_client_memory(256 << 10);
     let connection = client.endpoint.connect(node.address(), Protocol::Client, None).await;
     let rpc = RpcClient::new(connection.expect("a connection"));
@@ -321,7 +330,8 @@ async fn request_without_receive_memory_fails_as_busy() {
 #[tokio::test]
 async fn peers_share_send_memory_without_blocking_each_other() {
     let ca = create_ca();
-    let (sender, peers) = (node(&ca), [node(&ca), node(&ca), node(&ca)]);
+    let sender = node(&ca);
+    let peers = [node(&ca), node(&ca), node(&ca)];
     sender.endpoint.set_peer_memory(1 << 20);
     let mut connections = Vec::new();
     for peer in &peers {
@@ -341,7 +351,8 @@ async fn peers_share_send_memory_without_blocking_each_other() {
 #[tokio::test]
 async fn unhandled_frames_of_peers_wait_for_memory() {
     let ca = create_ca();
-    let (a, mut b) = (node(&ca), node(&ca));
+    let a = node(&ca);
+    let mut b = node(&ca);
     b.endpoint.set_peer_memory(1 << 20);
     let connection = a.endpoint.connect(b.address(), Protocol::Node, b.node).await.expect("a connection");
     b.wait_established().await;

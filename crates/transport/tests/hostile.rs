@@ -30,7 +30,8 @@ struct Victim {
 }
 
 fn credentials(ca: &CertificateAuthority, issued: &IssuedCertificate) -> Arc<Credentials> {
-    let (certificate, key) = (issued.certificate.as_bytes(), issued.key.as_bytes());
+    let certificate = issued.certificate.as_bytes();
+    let key = issued.key.as_bytes();
     Arc::new(Credentials::from_pem(ca.certificate().as_bytes(), certificate, key).expect("credentials"))
 }
 
@@ -202,7 +203,8 @@ async fn invalid_frame_closes_connection_with_reason() {
 async fn client_is_disconnected_when_certificate_expires() {
     let mut victim = victim();
     let issued = victim.ca.issue_client_with("short", Duration::from_secs(5), &[]).expect("a client");
-    let (own, (sender, _events)) = (credentials(&victim.ca, &issued), mpsc::channel(64));
+    let own = credentials(&victim.ca, &issued);
+    let (sender, _events) = mpsc::channel(64);
     let endpoint = Endpoint::bind(([127, 0, 0, 1], 0).into(), own, None, sender).expect("an endpoint");
     let connection = endpoint.connect(victim.address, Protocol::Client, None).await.expect("a connection");
     let reason = victim.close_reasons.recv().await.expect("a close reason");

@@ -48,7 +48,8 @@ fn serve_joins(endpoint: &Endpoint) {
 async fn join_request_succeeds_only_with_matching_trust_anchor() {
     let ca = CertificateAuthority::create("test").expect("a CA");
     let (endpoint, address) = node(&ca);
-    let (trust_anchor, key) = (ca.trust_anchor(), NodeKey::generate().expect("a key"));
+    let trust_anchor = ca.trust_anchor();
+    let key = NodeKey::generate().expect("a key");
     assert!(
         send_join_request(address, &trust_anchor, &key, b"hello").await.is_err(),
         "the endpoint does not accept joins yet"
@@ -97,8 +98,8 @@ async fn join_request_needs_signature_bound_to_key_and_connection() {
     let [victim, attacker] = [(); 2].map(|()| KeyPair::generate().expect("a key"));
     let mut first_signature = None;
     for (signer, is_served) in [(Some(&victim), true), (Some(&attacker), false), (None, false)] {
-        let (connection, mut challenge) =
-            (connect_without_certificate(&ca, address, "gramme-join/1").await, [0; 32]);
+        let connection = connect_without_certificate(&ca, address, "gramme-join/1").await;
+        let mut challenge = [0; 32];
         connection.export_keying_material(&mut challenge, b"EXPORTER-gramme-join", b"").expect("a challenge");
         let signature = signer.map(|signer| signer.sign(&challenge).expect("a signature"));
         let signature = signature.or_else(|| first_signature.clone()).expect("a signature to replay");

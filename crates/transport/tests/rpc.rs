@@ -131,7 +131,8 @@ async fn handler_is_aborted_when_call_is_canceled() {
     let call = |ann: Pool| {
         tokio::spawn(async move { ann.call(address, &[0; 20_000][..], TEST_TIMEOUT * 100).await })
     };
-    let (cancelled, other) = (call(ann.clone()), call(ann.clone()));
+    let cancelled = call(ann.clone());
+    let other = call(ann.clone());
     wait_for_count(4).await;
     cancelled.abort();
     wait_for_count(3).await;
@@ -153,10 +154,8 @@ async fn handler_is_aborted_when_call_is_canceled() {
 
 #[tokio::test]
 async fn client_of_other_ca_is_rejected() {
-    let (ca, other) = (
-        CertificateAuthority::create("test").expect("one"),
-        CertificateAuthority::create("test").expect("another"),
-    );
+    let ca = CertificateAuthority::create("test").expect("one");
+    let other = CertificateAuthority::create("test").expect("another");
     let server = Server::bind(local(0), node(&ca)).expect("a free port");
     let address = server.address().expect("a bound socket");
     tokio::spawn(server.serve(echo_handler));

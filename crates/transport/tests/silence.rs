@@ -23,7 +23,8 @@ fn side(
     let [trusted, certificate, key] = [ca.certificate(), &issued.certificate, &issued.key].map(str::as_bytes);
     let credentials = Credentials::from_pem(trusted, certificate, key).expect("credentials").into();
     let (sender, events) = mpsc::channel(64);
-    let (address, listen) = (address(port), issued.node.map(|_| MAX_FRAME_BYTES));
+    let address = address(port);
+    let listen = issued.node.map(|_| MAX_FRAME_BYTES);
     let endpoint = Endpoint::in_memory(net, address, credentials, listen, sender, [port as u8; 32]);
     (endpoint.expect("an endpoint"), events)
 }
@@ -72,8 +73,8 @@ async fn peer_lost_during_call_is_detected_within_two_seconds() {
 
 #[tokio::test(start_paused = true)]
 async fn connection_survives_timeout_of_large_frame() {
-    let (ca, net) =
-        (CertificateAuthority::create("test").expect("a CA"), SimNetwork::new(1, Conditions::default()));
+    let ca = CertificateAuthority::create("test").expect("a CA");
+    let net = SimNetwork::new(1, Conditions::default());
     let [(receiver, mut received), (sender, _events)] =
         [1, 2].map(|port| side(&net, port, &ca, &ca.issue_node(&[]).expect("a node")));
     receiver.set_peer_memory(1 << 20);

@@ -48,7 +48,8 @@ impl Context {
     pub fn decode(input: &mut &[u8]) -> Result<Self, DecodeError> {
         let mut entries = Entries::new();
         for _ in 0..get_len(input, 16)? {
-            let (actor, counter) = (Actor(input.try_get_u64_le()?), input.try_get_u64_le()?);
+            let actor = Actor(input.try_get_u64_le()?);
+            let counter = input.try_get_u64_le()?;
             if counter == 0 || entries.last().is_some_and(|last| last.0 >= actor) {
                 return Err(DecodeError::Malformed);
             }
@@ -106,7 +107,8 @@ fn get_ranges(input: &mut &[u8], base: u64) -> Result<Vec<(u64, u64)>, DecodeErr
     let mut ranges = Vec::new();
     let mut end = base;
     for _ in 0..get_len(input, 16)? {
-        let (first, last) = (input.try_get_u64_le()?, input.try_get_u64_le()?);
+        let first = input.try_get_u64_le()?;
+        let last = input.try_get_u64_le()?;
         // Adjacent ranges are not canonical, because they would have been merged.
         if first > last || first <= end.saturating_add(1) {
             return Err(DecodeError::Malformed);

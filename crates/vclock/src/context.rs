@@ -215,7 +215,8 @@ impl Context {
 /// Returns the sorted union of two sorted lists of dots.
 fn union(ours: &[Dot], theirs: &[Dot]) -> ExtraDots {
     let mut all = ExtraDots::with_capacity(ours.len() + theirs.len());
-    let (mut ours, mut theirs) = (ours, theirs);
+    let mut ours = ours;
+    let mut theirs = theirs;
     while let (Some((a, after_a)), Some((b, after_b))) = (ours.split_first(), theirs.split_first()) {
         all.push(*a.min(b));
         if a <= b {

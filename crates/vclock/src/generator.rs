@@ -165,7 +165,8 @@ mod tests {
     }
 
     fn step() -> impl Strategy<Value = Step> {
-        let (replica, set) = (0..REPLICAS, 0..SETS);
+        let replica = 0..REPLICAS;
+        let set = 0..SETS;
         let both = (replica.clone(), set);
         prop_oneof![
             3 => both.clone().prop_map(|(replica, set)| Step::Read { replica, set }),
@@ -202,7 +203,8 @@ mod tests {
         fn new(persists_generators: bool) -> Self {
             let replicas: [Replica; REPLICAS] =
                 core::array::from_fn(|replica| Replica { actor: replica as u64 + 1, ..Replica::default() });
-            let (saved, read) = (replicas.clone(), Default::default());
+            let saved = replicas.clone();
+            let read = Default::default();
             Self { persists_generators, actors: REPLICAS as u64, values: 0, replicas, saved, read }
         }
 
@@ -231,7 +233,8 @@ mod tests {
                     self.replicas[replica] = self.saved[replica].clone();
                     if !self.persists_generators {
                         self.actors += 1;
-                        (self.replicas[replica].actor, self.replicas[replica].last) = (self.actors, 0);
+                        self.replicas[replica].actor = self.actors;
+                        self.replicas[replica].last = 0;
                     }
                 }
             }

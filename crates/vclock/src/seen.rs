@@ -78,7 +78,8 @@ impl SeenSet {
         if let [.., (_, last)] = seen.ranges[..]
             && seen.ranges.len() > MAX_RETIRED_GAPS
         {
-            (seen.base, seen.ranges) = (last, Vec::new());
+            seen.base = last;
+            seen.ranges = Vec::new();
         }
     }
 

@@ -74,7 +74,8 @@ impl VersionVector {
             return other.entries.iter().for_each(|&(actor, counter)| self.advance(actor, counter));
         }
         let mut joined = Entries::with_capacity(self.entries.len() + other.entries.len());
-        let (mut ours, mut theirs) = (self.entries.as_slice(), other.entries.as_slice());
+        let mut ours = self.entries.as_slice();
+        let mut theirs = other.entries.as_slice();
         while let (Some((a, after_a)), Some((b, after_b))) = (ours.split_first(), theirs.split_first()) {
             joined.push(match a.0.cmp(&b.0) {
                 Ordering::Less => *a,

@@ -49,7 +49,8 @@ enum Step {
 }
 
 fn step() -> impl Strategy<Value = Step> {
-    let (client, at) = (0..3_usize, 0..REPLICAS);
+    let client = 0..3_usize;
+    let at = 0..REPLICAS;
     prop_oneof![
         2 => (client.clone(), at.clone()).prop_map(|(client, at)| Step::Get { client, at }),
         3 => (client.clone(), at.clone()).prop_map(|(client, at)| Step::Put { client, at }),
@@ -229,7 +230,8 @@ fn advanced_entry_is_sent_with_covered_live_versions() {
     assert_eq!(world.replicas[0].len(), 2);
     assert!(world.replicas[0].context().vector().covers(first));
     // If the first version were left out, a replica that holds it would drop it.
-    let (mut holder, mut advanced) = (VersionSet::new(), VersionSet::new());
+    let mut holder = VersionSet::new();
+    let mut advanced = VersionSet::new();
     holder.put(&Context::new(), first, 1);
     advanced.put(&Context::new(), Dot::new(Actor(1), 2), 2);
     advanced.advance_own_entry(Dot::new(Actor(1), 2));
@@ -239,7 +241,8 @@ fn advanced_entry_is_sent_with_covered_live_versions() {
 
 #[test]
 fn retirement_settles_missing_dots_but_keeps_set_exact() {
-    let (gap, mut seen) = (Dot::new(Actor(7), 5), SeenSet::new());
+    let gap = Dot::new(Actor(7), 5);
+    let mut seen = SeenSet::new();
     seen.insert_range(Actor(7), 1, 3);
     seen.insert(Dot::new(Actor(7), 9));
     let mut context = Context::new();

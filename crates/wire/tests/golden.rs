@@ -118,7 +118,9 @@ fn get_options() -> GetOptions {
 }
 
 const fn put_options() -> PutOptions {
-    let (w, pw, dw) = (Quorum::Count(2), Quorum::Default, Quorum::All);
+    let w = Quorum::Count(2);
+    let pw = Quorum::Default;
+    let dw = Quorum::All;
     PutOptions {
         may_share_token: true,
         w,
@@ -698,8 +700,11 @@ fn join_messages() -> Vec<JoinMessage> {
 }
 
 fn index_scans() -> [PeerMessage; 2] {
-    let (layout, range) = (LayoutId::new(1, 2), RowRange { from: "a".into(), to: "b".into() });
-    let (status, rows, through) = (ReplicaStatus::IndexBuilding, vec!["a".into()], Some("b".into()));
+    let layout = LayoutId::new(1, 2);
+    let range = RowRange { from: "a".into(), to: "b".into() };
+    let status = ReplicaStatus::IndexBuilding;
+    let rows = vec!["a".into()];
+    let through = Some("b".into());
     [
         PeerMessage::ScanIndex(ScanIndex {
             layout,
@@ -821,11 +826,13 @@ fn features_of_next_version_raise_message_version() {
     let with_command = Put { mutation: Mutation::new(WriteOp::Commands(vec![Command::TestNext])), ..put() };
     for put in [with_option, with_command] {
         let timestamp = gramme_object::Timestamp(8);
-        let (owner, skipped) = (NodeId(7), Vec::new());
+        let owner = NodeId(7);
+        let skipped = Vec::new();
         let forward =
             Forward { header: header(), timestamp, origin: 4, boot: 5, request: 6, owner, skipped, put };
         let message = PeerMessage::Forward(Box::new(forward));
-        let (method, mut body) = (message.method(), Vec::new());
+        let method = message.method();
+        let mut body = Vec::new();
         message.encode(&mut body);
         assert_eq!(body[0], NEXT.0);
         assert_eq!(PeerMessage::decode(method, body.clone().into(), NEXT), Ok(message));

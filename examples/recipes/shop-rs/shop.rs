@@ -26,7 +26,8 @@ async fn mine(store: &Bucket, jar: &CookieJar, kind: &str) -> Result<String> {
 
 /// Creates a session for `user`. A real application would check a password here.
 async fn log_in(store: Store, jar: CookieJar, Path(user): Path<String>) -> Result<(CookieJar, Json<Value>)> {
-    let (id, day) = (Uuid::new_v4().to_string(), Duration::from_secs(86_400));
+    let id = Uuid::new_v4().to_string();
+let day = Duration::from_secs(86_400);
     store.put_json(format!("session:{id}"), &user).ttl(day).await.map_err(failed)?;
     let cookie = Cookie::build(("session", id)).path("/").http_only(true).same_site(SameSite::Lax);
     Ok((jar.add(cookie), Json(json!({ "user": user }))))
@@ -51,8 +52,8 @@ async fn add(store: Store, jar: CookieJar, Path(article): Path<String>) -> Resul
 }
 
 async fn order(store: Store, jar: CookieJar) -> Result<Json<Vec<String>>> {
-    let (cart, now) =
-        (mine(&store, &jar, "cart").await?, chrono::Utc::now().format("%FT%T%.6fZ").to_string());
+    let cart = mine(&store, &jar, "cart").await?;
+let now = chrono::Utc::now().format("%FT%T%.6fZ").to_string();
     let additions = store.text_fields(&cart).await.map_err(failed)?;
     if additions.is_empty() {
         return Err(StatusCode::CONFLICT.into());

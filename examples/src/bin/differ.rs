@@ -16,7 +16,8 @@ const BITS: u8 = 12;
 
 /// Reads a file, and returns its lines grouped by Merkle leaf, together with its Merkle tree.
 fn read(path: &str) -> anyhow::Result<(BTreeMap<u32, BTreeSet<String>>, Tree)> {
-    let (mut lines, mut tree) = (BTreeMap::<_, BTreeSet<_>>::new(), Tree::new(BITS));
+    let mut lines = BTreeMap::<_, BTreeSet<_>>::new();
+    let mut tree = Tree::new(BITS);
     for line in fs::read_to_string(path)?.lines() {
         if lines.entry(tree.leaf_of_key(line.as_bytes())).or_default().insert(line.to_owned()) {
             tree.add(line.as_bytes(), b"");
@@ -28,14 +29,18 @@ fn read(path: &str) -> anyhow::Result<(BTreeMap<u32, BTreeSet<String>>, Tree)> {
 fn main() -> anyhow::Result<()> {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let [one, other] = &arguments[..] else { bail!("usage: differ ONE OTHER") };
-    let ((our_lines, ours), (their_lines, theirs)) = (read(one)?, read(other)?);
-    let (mut diff, mut sums, none) = (TreeDiff::new(&ours), 0, BTreeSet::new());
+    let (our_lines, ours) = read(one)?;
+    let (their_lines, theirs) = read(other)?;
+    let mut diff = TreeDiff::new(&ours);
+    let mut sums = 0;
+    let none = BTreeSet::new();
     while let Some(request) = diff.next_request() {
         let response = theirs.respond(request)?;
         sums += request.subtree_count();
         for leaf in diff.handle_response(&ours, &response)? {
             let lines = |all: &BTreeMap<u32, BTreeSet<String>>| all.get(&leaf).unwrap_or(&none).clone();
-            let (ours, theirs) = (lines(&our_lines), lines(&their_lines));
+            let ours = lines(&our_lines);
+            let theirs = lines(&their_lines);
             ours.difference(&theirs).for_each(|line| println!("- {line}"));
             theirs.difference(&ours).for_each(|line| println!("+ {line}"));
         }

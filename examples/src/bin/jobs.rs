@@ -19,8 +19,8 @@ async fn main() -> anyhow::Result<()> {
     let secret = fs::read("secret").context("cannot read the file `secret`")?[..]
         .try_into()
         .context("the secret must be 32 bytes long")?;
-    let (gossip, credentials) =
-        (GossipHandle::start(name, address, others, secret).await?, Credentials::from_secret(secret)?);
+    let gossip = GossipHandle::start(name, address, others, secret).await?;
+    let credentials = Credentials::from_secret(secret)?;
     let server = Server::bind((gossip.address().ip(), 0).into(), credentials.clone())?;
     gossip.set_metadata(server.address()?)?;
     tokio::spawn(server.serve(|job| async move { Ok(job.body.to_ascii_uppercase()) }));

@@ -17,7 +17,8 @@ type Device = (DotGenerator, BTreeMap<String, VersionSet<String>>);
 fn main() -> anyhow::Result<()> {
     let word = |at| env::args().nth(at).context("usage: notes FILE set TITLE TEXT|delete TITLE|pull FILE");
     let load = |path: &str| anyhow::Ok(serde_json::from_slice::<Device>(&fs::read(path)?)?);
-    let (path, new) = (word(1)?, (DotGenerator::new(Actor(rand::random())), BTreeMap::new()));
+    let path = word(1)?;
+    let new = (DotGenerator::new(Actor(rand::random())), BTreeMap::new());
     let (mut generator, mut notes) = if fs::exists(&path)? { load(&path)? } else { new };
     match word(2)?.as_str() {
         "set" => _ = notes.entry(word(3)?).or_default().overwrite(&mut generator, word(4)?)?,

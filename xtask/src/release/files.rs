@@ -75,7 +75,8 @@ pub(super) fn pack(archive: &Path, directory: &Path, args: &[&str]) -> anyhow::R
 /// Extracts a wheel, a Debian package or a tar archive into a directory.
 pub(super) fn unpack(archive: &Path, into: &Path) -> anyhow::Result<()> {
     fs::create_dir_all(into)?;
-    let (file, into) = (text(archive)?, text(into)?);
+    let file = text(archive)?;
+    let into = text(into)?;
     let extracted = match archive.extension().and_then(|extension| extension.to_str()) {
         Some("whl") => {
             require_program("python3", "python3")?;

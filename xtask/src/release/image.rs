@@ -32,7 +32,8 @@ pub fn make(
 ) -> anyhow::Result<PathBuf> {
     let layout = empty_dir(work.join("image"))?;
     let blobs = empty_dir(layout.join("blobs/sha256"))?;
-    let (mut manifests, mut for_docker) = (Vec::new(), Vec::new());
+    let mut manifests = Vec::new();
+    let mut for_docker = Vec::new();
     for (target, binary) in binaries {
         let layer = layer(binary, licenses, &empty_dir(work.join("layer"))?, &blobs)?;
         let config = Blob::write(&blobs, &config(*target, &layer, homepage))?;
@@ -108,7 +109,8 @@ fn layer(binary: &Path, licenses: &[PathBuf], files: &Path, blobs: &Path) -> any
     // `gramme dev` creates its cluster here.
     pack(&layer, files, &["--append", "--mode=1777", "tmp"])?;
     // A new volume inherits the owner of its mount point.
-    let (owner, group) = (format!("--owner={USER}"), format!("--group={USER}"));
+    let owner = format!("--owner={USER}");
+    let group = format!("--group={USER}");
     pack(&layer, files, &["--append", "--mode=700", &owner, &group, "data"])?;
     Blob::from_file(&layer)
 }

@@ -146,7 +146,8 @@ pub(super) fn libraries() -> anyhow::Result<Vec<Library>> {
             }
         };
         let version = version.with_context(|| format!("cannot find the version of {name} in {package}"))?;
-        let (package_version, directory) = (package_version.to_owned(), directory.to_owned());
+        let package_version = package_version.to_owned();
+        let directory = directory.to_owned();
         libraries.push(Library { bundled, version, package_version, directory });
     }
     Ok(libraries)
@@ -174,7 +175,8 @@ pub(super) fn write_notices(targets: &[Target], libraries: &[Library], to: &Path
     tools::run(&mut about)?;
     let mut notices = fs::read_to_string(to)?;
     for Library { bundled, directory, .. } in libraries {
-        let (name, license_file) = (bundled.name, directory.join(bundled.license_file));
+        let name = bundled.name;
+        let license_file = directory.join(bundled.license_file);
         let license = fs::read_to_string(&license_file)
             .with_context(|| format!("cannot read the license of {name}, {}", license_file.display()))?;
         notices += &format!("\n{:=<80}\n{name}\n\n{license}", "");

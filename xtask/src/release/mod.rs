@@ -107,7 +107,8 @@ fn make(args: &Args, targets: &[Target], artifacts: &Path) -> anyhow::Result<()>
         work: empty_dir(root().join("target/release-work"))?,
         homepage: args.homepage.as_ref().map(|url| url.trim_end_matches('/').to_owned()),
     };
-    let (docs, homepage) = (release.docs(), release.homepage.as_deref());
+    let docs = release.docs();
+    let homepage = release.homepage.as_deref();
     for name in ["README.md", "CHANGELOG.md", "LICENSE-APACHE", "LICENSE-MIT"] {
         copy(&root().join(name), &docs.join(name))?;
     }

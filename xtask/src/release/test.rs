@@ -26,7 +26,8 @@ pub(super) fn run(artifacts: &Path, targets: &[Target]) -> anyhow::Result<()> {
     ensure!(recorded == checksums(artifacts)?, "{CHECKSUMS} does not match the files");
     check_contents(artifacts, targets)?;
     for &target in targets {
-        let (triple, is_linux) = (target.triple(), target.is_linux() && cfg!(target_os = "linux"));
+        let triple = target.triple();
+        let is_linux = target.is_linux() && cfg!(target_os = "linux");
         if !is_linux && !target.is_native() {
             println!("not running {triple}, because this machine has another operating system");
             continue;

@@ -122,7 +122,8 @@ pub(super) fn check_source_paths(binary: &Path) -> anyhow::Result<()> {
 
 /// Replaces the SBOM in the target's wheel with the file `sbom`.
 pub(super) fn replace_sbom(release: &Release, target: Target, sbom: &Path) -> anyhow::Result<()> {
-    let (wheel, here) = (find(&release.artifacts, target)?, tempfile::tempdir()?);
+    let wheel = find(&release.artifacts, target)?;
+    let here = tempfile::tempdir()?;
     // Unlike Python's `zipfile`, this tool preserves file modes and updates the wheel's checksums.
     tools::run(WHEEL.command()?.arg("unpack").arg("--dest").arg(here.path()).arg(&wheel))?;
     let files = here.path().join(names(here.path())?.first().context("the wheel is empty")?);

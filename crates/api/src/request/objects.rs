@@ -99,7 +99,8 @@ impl ClientPut {
         if op == WriteOp::Touch && !key.is_crdt() {
             // A touch supersedes the value that it reads. It must be stored on owners, because a fallback
             // could deliver it after the tombstone of a concurrent delete has been garbage-collected.
-            (context, options.sloppy) = (None, Some(false));
+            context = None;
+            options.sloppy = Some(false);
         }
         let context = context.filter(|context| !context.is_empty() || !key.is_strict());
         let mut verified = context.map(|context| signing_keys.verify(&key, &context)).transpose()?;

@@ -235,7 +235,8 @@ pub struct ScrubProgress {
 impl ScrubProgress {
     /// Combines the scrub progress of two shards.
     pub fn merge(self, other: Self) -> Self {
-        let (done, total) = (self.done + other.done, self.total + other.total);
+        let done = self.done + other.done;
+        let total = self.total + other.total;
         Self { done, total, elapsed_us: self.elapsed_us.max(other.elapsed_us) }
     }
 }

@@ -134,7 +134,8 @@ fn address<'a>(cluster: &'a Cluster, key: &str) -> anyhow::Result<&'a str> {
 
 fn load(cluster: &Cluster, row: &Row, size: usize, is_write: bool) -> anyhow::Result<ClosedLoop> {
     let key = format!("{}{size}", row.1);
-    let (address, mut words) = (address(cluster, &key)?, row.2.replace("KEY", &key));
+    let address = address(cluster, &key)?;
+    let mut words = row.2.replace("KEY", &key);
     if words.contains("DIGEST") {
         let loaded =
             RawClient::connect(address)?.query(&format!("SCRIPT LOAD {}", SCRIPT.replace(' ', "_SP_")))?;
@@ -244,7 +245,8 @@ fn disk_writes<'a>(builds: impl Iterator<Item = &'a Program<'a>>) -> anyhow::Res
 
 /// Changes single fields of random hashes, and returns one node's disk writes per change, including its compactions.
 fn disk_bytes_per_write(cluster: &Cluster) -> anyhow::Result<f64> {
-    let (processes, count) = (cluster.process_ids(), HASH_WRITE_RATE * HASH_WRITE_SECONDS);
+    let processes = cluster.process_ids();
+    let count = HASH_WRITE_RATE * HASH_WRITE_SECONDS;
     let written_bytes = || {
         wait_until_idle(&processes)?;
         anyhow::Ok(disk_traffic(processes[0])?.written_bytes)
@@ -303,7 +305,8 @@ fn contend(dev: &TestCluster, database: u8) -> anyhow::Result<(usize, usize, u64
         }
     }
     fill(&mut clients[0].0, "HSET shared", "NAME NUMBER", LARGE)?;
-    let (before, started_at) = (loopback_bytes()?, Instant::now());
+    let before = loopback_bytes()?;
+    let started_at = Instant::now();
     let counts = concurrently(clients, |(mut client, words)| {
         let mut count = 0_usize;
         while started_at.elapsed() < CONTENTION_DURATION {

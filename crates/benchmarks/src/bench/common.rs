@@ -217,9 +217,11 @@ impl Sample {
         run: impl FnOnce() -> anyhow::Result<Vec<Duration>>,
     ) -> anyhow::Result<Self> {
         let cpu_ns = || anyhow::Ok(thread_cpu_times(processes)?.values().sum::<u64>());
-        let (cpu_before, started_at) = (cpu_ns()?, Instant::now());
+        let cpu_before = cpu_ns()?;
+        let started_at = Instant::now();
         let mut latencies = run()?;
-        let (elapsed, cpu_used) = (started_at.elapsed(), cpu_ns()?.saturating_sub(cpu_before));
+        let elapsed = started_at.elapsed();
+        let cpu_used = cpu_ns()?.saturating_sub(cpu_before);
         latencies.sort_unstable();
         let percentile = |percent: usize| latencies[latencies.len() * percent / 100].as_secs_f64() * 1e6;
         let operations = latencies.len() as f64;

@@ -40,7 +40,8 @@ pub(super) fn run(
     let mut add = |row: &str, metric: &str, pairs: Vec<[f64; 2]>| {
         let column = |part: fn([f64; 2]) -> f64| pairs.iter().copied().map(part);
         let ratios = column(|[ours, theirs]| ours / theirs);
-        let (min, max) = (ratios.clone().fold(f64::MAX, f64::min), ratios.clone().fold(0.0, f64::max));
+        let min = ratios.clone().fold(f64::MAX, f64::min);
+        let max = ratios.clone().fold(0.0, f64::max);
         let both = [column(|pair| pair[0]), column(|pair| pair[1])]
             .map(|all| format!("{:.0}", median(all.collect())));
         let ratios = [median(ratios.collect()), min, max].map(|ratio| format!("{ratio:.2}"));

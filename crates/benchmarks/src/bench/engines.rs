@@ -62,16 +62,15 @@ fn measure(gramme: &Path, engine: &str, keys: u64) -> anyhow::Result<Vec<String>
     dev.restart(0)?;
     let http = dev.http(0);
     wait_for("the node is ready", || http.get("/readyz").is_ok_and(|response| response.status == 200))?;
-    let (start, start_cpu) = (started_at.elapsed().as_millis(), cpu_time_ms(&http)?);
+    let start = started_at.elapsed().as_millis();
+    let start_cpu = cpu_time_ms(&http)?;
     // Wait for the first scrub, so that its CPU time is not attributed to the gets.
     while http.stat("scrubs_total")? == 0 {
         std::thread::sleep(Duration::from_secs(1));
     }
     drop_page_cache(&dev.node_dir(0))?;
-    let (cold, warm) = (
-        load(&dev, "get", keys.min(KEYS_TO_READ))?.cpu()?,
-        load(&dev, "get", keys.min(KEYS_TO_READ))?.cpu()?,
-    );
+    let cold = load(&dev, "get", keys.min(KEYS_TO_READ))?.cpu()?;
+    let warm = load(&dev, "get", keys.min(KEYS_TO_READ))?.cpu()?;
     Ok(vec![
         engine.to_owned(),
         format!("{:.0}", puts.metric("operations_per_second")?),

@@ -44,7 +44,8 @@ impl Etcd {
     pub(super) fn spawn(&self, at: usize) -> anyhow::Result<ChildGuard> {
         let all: Vec<String> =
             self.peer_urls.iter().enumerate().map(|(at, url)| format!("m{at}={url}")).collect();
-        let (client, peer) = (format!("http://{}", self.addresses[at]), self.peer_urls[at].as_str());
+        let client = format!("http://{}", self.addresses[at]);
+        let peer = self.peer_urls[at].as_str();
         let child = Command::new(&self.program)
             .args([format!("--name=m{at}"), format!("--initial-cluster={}", all.join(","))])
             .args(["--listen-client-urls", client.as_str(), "--advertise-client-urls", client.as_str()])

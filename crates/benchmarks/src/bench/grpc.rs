@@ -125,7 +125,8 @@ impl EtcdClient {
 
 /// Encodes a length-delimited Protocol Buffers field whose number is below 16.
 fn field(number: u8, content: &[u8]) -> Vec<u8> {
-    let (mut encoded, mut length) = (vec![(number << 3) | 2], content.len());
+    let mut encoded = vec![(number << 3) | 2];
+    let mut length = content.len();
     while length >= 0x80 {
         encoded.push(length as u8 | 0x80);
         length >>= 7;
@@ -138,7 +139,8 @@ fn field(number: u8, content: &[u8]) -> Vec<u8> {
 /// Returns the content of the first field with the given number. The content of an integer field is empty.
 fn find_field(mut message: &[u8], number: usize) -> Option<&[u8]> {
     loop {
-        let (tag, value) = (take_varint(&mut message)?, take_varint(&mut message)?);
+        let tag = take_varint(&mut message)?;
+        let value = take_varint(&mut message)?;
         let (content, rest) = message.split_at_checked(if tag & 7 == 2 { value } else { 0 })?;
         if tag >> 3 == number {
             return Some(content);

@@ -67,7 +67,8 @@ fn allocations(path: &Path) -> anyhow::Result<Counts> {
 fn instructions(path: &Path, build: &str) -> anyhow::Result<Counts> {
     let mut counts = Counts::new();
     for operation in ["put", "get"] {
-        let (none, some) = (executed(path, operation, 0)?, executed(path, operation, ITERATIONS)?);
+        let none = executed(path, operation, 0)?;
+        let some = executed(path, operation, ITERATIONS)?;
         counts.insert(format!("{operation}, instructions{build}"), some.saturating_sub(none) / ITERATIONS);
     }
     Ok(counts)

@@ -56,7 +56,8 @@ struct Busy {
 impl Busy {
     /// Returns the outcome of the request, or `None` if a reply is incomplete.
     fn completion(&self) -> Option<Completion> {
-        let (mut rest, mut error) = (&self.input[..], None);
+        let mut rest = &self.input[..];
+        let mut error = None;
         for _ in 0..self.replies {
             let (reply, later) = rest.split_at(reply_length(rest)?);
             if reply.starts_with(b"-") && error.is_none() {
@@ -91,7 +92,8 @@ impl Connections {
     pub(super) fn open(addresses: &[&str], count: usize) -> anyhow::Result<Self> {
         let mut idle = VecDeque::new();
         for address in addresses.iter().cycle().take(count) {
-            let (mut stream, mut pong) = (TcpStream::connect(*address)?, [0; 7]);
+            let mut stream = TcpStream::connect(*address)?;
+            let mut pong = [0; 7];
             stream.set_nodelay(true)?;
             stream.set_read_timeout(Some(WAIT_TIMEOUT))?;
             stream.set_write_timeout(Some(WAIT_TIMEOUT))?;
@@ -147,7 +149,8 @@ impl Connections {
         &mut self,
         next: impl Fn(usize) -> Option<R>,
     ) -> anyhow::Result<Vec<Duration>> {
-        let (mut sent, mut latencies) = (0, Vec::new());
+        let mut sent = 0;
+        let mut latencies = Vec::new();
         loop {
             while self.has_idle() {
                 let Some(request) = next(sent) else { break };
@@ -176,7 +179,8 @@ impl Connections {
         next: impl Fn(u32) -> Option<Request>,
     ) -> anyhow::Result<Vec<Completion>> {
         let due_at = |number: u32| started_at + Duration::from_secs(1) / rate * number;
-        let (mut sent, mut completions) = (0, Vec::new());
+        let mut sent = 0;
+        let mut completions = Vec::new();
         loop {
             while self.has_idle() && due_at(sent) <= Instant::now() {
                 match next(sent) {
@@ -234,7 +238,8 @@ impl ClosedLoop {
     /// Sends requests while `should_send` returns `true` for the number sent, and waits for all replies. Fails if a
     /// reply is an error.
     fn run_while(&mut self, should_send: impl Fn(usize) -> bool) -> anyhow::Result<Vec<Duration>> {
-        let (first, requests) = (self.sent, &self.requests);
+        let first = self.sent;
+        let requests = &self.requests;
         let next = |sent: usize| should_send(sent).then(|| &requests[(first + sent) % requests.len()]);
         let latencies = self.connections.run_closed_loop(next)?;
         self.sent += latencies.len();

@@ -75,7 +75,8 @@ impl Load {
     }
 
     fn run_slice(&mut self, keys: usize) -> anyhow::Result<Sample> {
-        let (started_at, mut operations) = (Instant::now(), 0);
+        let started_at = Instant::now();
+        let mut operations = 0;
         let next = |sent: usize| (sent == 0 || started_at.elapsed() < SLICE).then(|| request(keys));
         let sample = Sample::from_run(&[], || {
             self.connections.run_closed_loop(next).inspect(|latencies| operations = latencies.len())

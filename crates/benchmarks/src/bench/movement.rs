@@ -135,7 +135,8 @@ impl Data {
     /// Checks the replicas without reading through a quorum, which would hide and repair an incomplete one.
     fn check_replicas(self, cluster: &TestCluster) -> anyhow::Result<()> {
         let counts = (0..cluster.nodes()).map(|at| cluster.http(at).stat("keys"));
-        let (stored, expected) = (counts.sum::<anyhow::Result<u64>>()?, (REPLICAS * self.keys) as u64);
+        let stored = counts.sum::<anyhow::Result<u64>>()?;
+        let expected = (REPLICAS * self.keys) as u64;
         ensure!(stored >= expected, "the nodes store {stored} replicas of keys instead of {expected}");
         for end in [self.overwritten.max(1), self.keys].repeat(SAMPLED_KEYS) {
             let name = key(rand::random_range(0..end));
@@ -172,12 +173,15 @@ impl Step {
     ) -> anyhow::Result<Self> {
         let connections = has_load.then(|| Connections::open(&addresses(cluster, FAILING), LOAD_CONNECTIONS));
         let connections = connections.transpose()?;
-        let (mut cpu_before, objects_before) = (BTreeMap::new(), object_bytes(cluster)?);
+        let mut cpu_before = BTreeMap::new();
+        let objects_before = object_bytes(cluster)?;
         for process in running(cluster) {
             reset_peak_rss(process)?;
             cpu_before.insert(process, cpu_time(process)?);
         }
-        let (sent_before, started_at, is_done) = (loopback_bytes()?, Instant::now(), AtomicBool::new(false));
+        let sent_before = loopback_bytes()?;
+        let started_at = Instant::now();
+        let is_done = AtomicBool::new(false);
         let next =
             |number: u32| (!is_done.load(Ordering::Relaxed)).then(|| data.request(number.is_multiple_of(2)));
         let (seconds, completions) = std::thread::scope(|scope| {
@@ -237,11 +241,13 @@ impl<'a> Report<'a> {
             Keys::Moved(keys) => (keys, format!("{:.1}", gigabytes(keys) * 1e3 / step.seconds)),
             Keys::Kept(keys) => (keys, "-".to_owned()),
         };
-        let (size, baseline) = (gigabytes(keys), self.baseline);
+        let size = gigabytes(keys);
+        let baseline = self.baseline;
         let load = step.completions.len() as f64 / baseline.completions.len() as f64;
         let cpu = (step.cpu_seconds - load * baseline.cpu_seconds).max(0.0) / size;
         let sent = (step.sent_bytes as f64 - load * baseline.sent_bytes as f64).max(0.0) / 1e9 / size;
-        let (relative, objects) = (cpu / self.write_cpu_per_gigabyte, step.object_bytes / 1e9 / size);
+        let relative = cpu / self.write_cpu_per_gigabyte;
+        let objects = step.object_bytes / 1e9 / size;
         let cost = match keys {
             0 => "- | - | - | - | -".to_owned(),
             _ => format!("{rate} | {cpu:.1} | {relative:.2} | {objects:.2} | {sent:.2}"),
@@ -253,7 +259,8 @@ impl<'a> Report<'a> {
                 format!("{p99:.1} | {}", step.completions.iter().filter(|done| done.error.is_some()).count())
             }
         };
-        let (seconds, peak) = (step.seconds, step.peak_rss_bytes / 1_000_000);
+        let seconds = step.seconds;
+        let peak = step.peak_rss_bytes / 1_000_000;
         println!("| {name} | {size:.2} | {seconds:.1} | {cost} | {latency} | {peak} |");
     }
 }

@@ -33,7 +33,8 @@ pub(super) fn run(gramme: &Path, counts: &[usize]) -> anyhow::Result<()> {
         // Wait for the background work after startup to finish.
         std::thread::sleep(IDLE_DURATION);
         let cpu = || (0..count).map(|at| cpu_time_ms(&dev.http(at))).sum::<anyhow::Result<u64>>();
-        let (before, since) = (cpu()?, Instant::now());
+        let before = cpu()?;
+        let since = Instant::now();
         std::thread::sleep(IDLE_DURATION);
         let idle = (cpu()? - before) as f64 / since.elapsed().as_secs_f64() / 10.0;
         (0..count).try_for_each(|at| send(dev.node_pid(at), Signal::KILL))?;

@@ -173,9 +173,11 @@ impl RedisServers {
         if !succeeds(program, &["--version"]) {
             return Ok(None);
         }
-        let (first, mut all) = (free_port()?.to_string(), Vec::new());
+        let first = free_port()?.to_string();
+        let mut all = Vec::new();
         for at in 0..=replicas {
-            let (directory, mut command) = (tempfile::tempdir()?, Command::new(program));
+            let directory = tempfile::tempdir()?;
+            let mut command = Command::new(program);
             command.args(["--bind", "127.0.0.1", "--dir", text(directory.path())?, "--save", ""]);
             command.args(["--appendonly", "yes", "--appendfsync", sync]);
             command.args(["--repl-diskless-sync-delay", "0", "--port"]);
@@ -194,7 +196,8 @@ impl RedisServers {
     }
 
     fn start_kvrocks(program: &Path, replicas: usize, max_memory_mib: Option<usize>) -> anyhow::Result<Self> {
-        let (first, mut all) = (free_port()?, Vec::new());
+        let first = free_port()?;
+        let mut all = Vec::new();
         let cache = max_memory_mib.map(|mib| format!("rocksdb.block_cache_size {}\n", mib / 2));
         let shared = format!("bind 127.0.0.1\nrocksdb.write_options.sync yes\n{}", cache.unwrap_or_default());
         for at in 0..=replicas {

@@ -101,7 +101,8 @@ pub(super) fn run(gramme: &Path, etcd: &Path) -> anyhow::Result<()> {
         }
     }
     println!("{}\n", table.trim_fmt());
-    let (mut ours, mut theirs) = (Vec::new(), Vec::new());
+    let mut ours = Vec::new();
+    let mut theirs = Vec::new();
     for _ in 0..KILLS {
         ours.push(kill_proposer(&mut dev)?.as_millis());
         theirs.push(kill_leader(&mut etcd)?.as_millis());
@@ -163,7 +164,8 @@ fn first_write(system: System, address: &str, key: &str) -> anyhow::Result<Insta
     let (succeeded, successes) = mpsc::channel();
     let started_at = Instant::now();
     while started_at.elapsed() < WAIT_TIMEOUT {
-        let (mut client, succeeded) = (Client::connect(system, address, key)?, succeeded.clone());
+        let mut client = Client::connect(system, address, key)?;
+        let succeeded = succeeded.clone();
         std::thread::spawn(move || {
             if matches!(client.operate(Keys::Contended), Ok(true)) {
                 // Only the first success is received.
@@ -205,7 +207,8 @@ impl Client {
     /// Attempts one write of 100 bytes. Returns `false` if another client changed a contended key first.
     fn operate(&mut self, keys: Keys) -> anyhow::Result<bool> {
         let value = |number: usize| format!("{number:0100}");
-        let (count, prefix) = (self.count, &self.prefix);
+        let count = self.count;
+        let prefix = &self.prefix;
         self.count += 1;
         let (key, expected) = match keys {
             Keys::Existing => (

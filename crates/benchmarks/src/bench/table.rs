@@ -67,7 +67,8 @@ fn all() -> Vec<Row> {
         for (workload, durability) in [("put", "fsync"), ("put", "buffered"), ("get", "fsync")] {
             for size in ["100", "1024"] {
                 for in_flight in ["1", "16", "64", "256"] {
-                    let (size, in_flight) = (size.to_owned(), in_flight.to_owned());
+                    let size = size.to_owned();
+                    let in_flight = in_flight.to_owned();
                     rows.push(Row { interface, workload, durability, size, in_flight });
                 }
             }

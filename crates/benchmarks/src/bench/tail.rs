@@ -123,7 +123,8 @@ fn request(cluster: &Cluster, number: u32) -> Request {
     if !number.is_multiple_of(2) {
         return cluster.request(&["GET", &key(rand::random_range(0..KEYS))], false);
     }
-    let (writes, value) = (number / 2, random_value());
+    let writes = number / 2;
+    let value = random_value();
     let lasting_writes = (writes - writes / WRITES_PER_EXPIRING_KEY) as usize;
     match (writes + 1).is_multiple_of(WRITES_PER_EXPIRING_KEY) {
         true => cluster.request(&["SET", &format!("expiring{writes}"), value, "EX", TTL_SECONDS], true),
@@ -236,8 +237,10 @@ fn print_windows(name: &str, completions: &[Completion], started_at: Instant, sn
         windows[((done.started_at - started_at).as_secs() / u64::from(WINDOW_SECONDS)) as usize].push(done);
     }
     for (at, window) in windows.into_iter().enumerate() {
-        let (before, after) = (&snapshots[at], &snapshots[at + 1]);
-        let ([_, p99, p999, max], stalls) = (quantiles(window.into_iter()), after.stalls_since(before));
+        let before = &snapshots[at];
+        let after = &snapshots[at + 1];
+        let [_, p99, p999, max] = quantiles(window.into_iter());
+        let stalls = after.stalls_since(before);
         let increase = |series: &str| format!("{:.0}", after.increase_since(before, series));
         table.add_row([
             (at as u32 * WINDOW_SECONDS).to_string(),

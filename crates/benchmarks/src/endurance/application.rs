@@ -90,8 +90,8 @@ struct Lease {
 
 impl Application {
     pub(super) fn new(profiles: usize) -> Self {
-        let (counters, locks) =
-            (std::array::from_fn(|_| Counter::default()), std::array::from_fn(|_| Mutex::default()));
+        let counters = std::array::from_fn(|_| Counter::default());
+        let locks = std::array::from_fn(|_| Mutex::default());
         Self { deployment: Deployment::default(), profiles, counters, locks }
     }
 
@@ -210,7 +210,8 @@ impl<'a> Client<'a> {
         }
         for first in (0..COLLECTION_MEMBERS).step_by(MEMBERS_PER_COMMAND) {
             let members: Vec<_> = (first..first + MEMBERS_PER_COMMAND).map(member).collect();
-            let (hash, sorted_set) = (self.key(Table::Hash, 0), self.key(Table::SortedSet, 0));
+            let hash = self.key(Table::Hash, 0);
+            let sorted_set = self.key(Table::SortedSet, 0);
             let fields = members.iter().flat_map(|member| [member, "1"]);
             let command = Vec::from_iter(["HSET", &hash].into_iter().chain(fields));
             retry(|| self.connections.redis(&command))?;
@@ -303,7 +304,8 @@ impl<'a> Client<'a> {
 
     /// Reads an entry and checks its version. Returns the context of an order.
     fn read(&mut self, table: Table, entry: usize) -> Result<Option<String>, Failure> {
-        let (key, mut context) = (self.key(table, entry), None);
+        let key = self.key(table, entry);
+        let mut context = None;
         let mut text = |words: &[&str]| {
             let reply = self.connections.redis(words)?;
             Ok::<_, Failure>(String::from_utf8_lossy(&reply.strings().concat()).into_owned())
@@ -326,7 +328,8 @@ impl<'a> Client<'a> {
             }
         };
         let versions = &self.tables[table as usize];
-        let (acknowledged, unknown) = (versions.acknowledged[entry], versions.unknown.get(&entry));
+        let acknowledged = versions.acknowledged[entry];
+        let unknown = versions.unknown.get(&entry);
         let is_valid =
             |version: &u32| *version == acknowledged || unknown.is_some_and(|all| all.contains(version));
         require!(
@@ -340,7 +343,8 @@ impl<'a> Client<'a> {
     fn write(&mut self, table: Table, entry: usize) -> Result<(), Failure> {
         self.last_version += 1;
         let is_removal = matches!(table, Table::Hash | Table::SortedSet) && random_bool(0.25);
-        let (key, version) = (self.key(table, entry), if is_removal { 0 } else { self.last_version });
+        let key = self.key(table, entry);
+        let version = if is_removal { 0 } else { self.last_version };
         let result = match (table, version) {
             (Table::Profiles, _) => {
                 self.connections.redis(&["SET", &key, &self.profile(entry, version)]).map(drop)
@@ -359,7 +363,8 @@ impl<'a> Client<'a> {
                     .iter()
                     .copied()
                     .chain(context.as_deref().map(|context| ("x-gramme-context", context)));
-                let (customer, status) = (self.customer(entry), status(version));
+                let customer = self.customer(entry);
+                let status = status(version);
                 let order = format!(r#"{{"version":{version},"customer":"{customer}","status":"{status}"}}"#);
                 self.connections.http("PUT", &key, &Vec::from_iter(headers), &order).map(drop)
             }
@@ -414,7 +419,8 @@ impl<'a> Client<'a> {
                     1 => 90 * DAY,
                     _ => Duration::from_secs(random_range(5..60)),
                 };
-                let (key, sent_at) = (format!("session:{:032x}", rand::random::<u128>()), SystemTime::now());
+                let key = format!("session:{:032x}", rand::random::<u128>());
+                let sent_at = SystemTime::now();
                 self.connections.redis(&[
                     "SET",
                     &key,
@@ -464,7 +470,8 @@ impl<'a> Client<'a> {
         if self.rate_window.number != current() {
             self.rate_window = RateWindow { number: current(), ..RateWindow::default() };
         }
-        let (window, connections) = (&mut self.rate_window, &mut self.connections);
+        let window = &mut self.rate_window;
+        let connections = &mut self.connections;
         let key = format!("rate:{}:{}", self.id, window.number);
         let mut reply = connections.redis(&["EVALSHA", &self.script, "1", &key]);
         if reply.as_ref().is_ok_and(Frame::is_error) {
@@ -497,8 +504,9 @@ impl<'a> Client<'a> {
         }
         let until = SystemTime::now() + LEASE - EXPIRY_SLACK;
         let lease = Lease { lock: random_range(0..LOCKS), token: rand::random(), until };
-        let (key, token, ttl) =
-            (format!("lock:{}", lease.lock), lease.token.to_string(), LEASE.as_millis().to_string());
+        let key = format!("lock:{}", lease.lock);
+        let token = lease.token.to_string();
+        let ttl = LEASE.as_millis().to_string();
         let reply = self.connections.redis(&["SET", &key, &token, "NX", "PX", &ttl])?;
         let mut holder = holder(lease.lock);
         if !matches!(reply, Frame::Null(_)) && is_valid(&lease) {
@@ -591,7 +599,8 @@ impl<'a> Subscriber<'a> {
         let connection = self.connections.redis_id()?;
         if self.connection != connection {
             self.connections.redis(&["SUBSCRIBE", "events"])?;
-            (self.connection, self.streams) = (connection, BTreeMap::new());
+            self.connection = connection;
+            self.streams = BTreeMap::new();
         }
         let message = self.connections.with_redis(gramme_testkit::redis::receive)?;
         let numbers: Vec<u64> = message.split(' ').filter_map(|number| number.parse().ok()).collect();

@@ -123,7 +123,8 @@ pub(super) struct Connections<'a> {
 
 impl<'a> Connections<'a> {
     pub(super) fn new(deployment: &'a Deployment) -> Self {
-        let (nodes, http_node) = (deployment.nodes(), rand::random_range(0..12));
+        let nodes = deployment.nodes();
+        let http_node = rand::random_range(0..12);
         let mut sentinels = Vec::from_iter(0..nodes.len());
         sentinels.shuffle(&mut rand::rng());
         Self { deployment, nodes, sentinels, redis: None, redis_count: 0, http: None, http_node }
@@ -222,7 +223,8 @@ impl<'a> Connections<'a> {
             }
             Err(error) => Failure::from_io(&error),
         };
-        (self.http, self.http_node) = (None, self.http_node + 1);
+        self.http = None;
+        self.http_node = self.http_node + 1;
         Err(failure)
     }
 }

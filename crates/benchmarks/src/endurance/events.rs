@@ -263,7 +263,8 @@ impl Operator<'_> {
     /// Indexes the profiles, and counts those of one plan.
     fn build_index(&self) -> anyhow::Result<()> {
         self.wait_with("index create --type redis 0 by-plan --prefix profile: --field plan:number")?;
-        let (mut found, mut after) = (0, String::new());
+        let mut found = 0;
+        let mut after = String::new();
         loop {
             let path = format!("/types/redis/buckets/0/indexes/by-plan/keys?eq=0{after}");
             let Page { items, next } = parse(&self.cluster.http(0).get(&path)?)?;
@@ -278,7 +279,8 @@ impl Operator<'_> {
 
     /// Takes a backup, deletes a bucket's keys by mistake, and restores that bucket.
     fn back_up_and_restore(&self) -> anyhow::Result<()> {
-        let (http, location) = (self.cluster.http(0), self.directory.join("backup"));
+        let http = self.cluster.http(0);
+        let location = self.directory.join("backup");
         let paths = || (0..ARCHIVE_KEYS).map(|key| format!("/buckets/archive/keys/{key}"));
         paths().try_for_each(|path| http.put(&path, &[], path.as_bytes())?.assert_status(204).map(drop))?;
         self.wait_with(&format!("backup {} --create", text(&location)))?;
@@ -365,7 +367,8 @@ impl Operator<'_> {
     fn fill_disk(&mut self) -> anyhow::Result<()> {
         let store = self.store(SMALL_DISK_NODE);
         ensure!(store.join("lost+found").exists(), "replace the disk first, so that it is safe to fill");
-        let (filler, filled_at) = (store.join(FILLER), Instant::now());
+        let filler = store.join(FILLER);
+        let filled_at = Instant::now();
         fill_disk(&filler)?;
         let mut was_reported = false;
         while filled_at.elapsed() < 2 * OUTAGE {

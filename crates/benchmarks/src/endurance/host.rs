@@ -35,7 +35,8 @@ impl Host {
     /// Runs this program again with `args`, as root and with the library. It gets its own mount namespace, so that its
     /// mounts end with it.
     pub(super) fn enter(directory: &Path, args: &[String]) -> anyhow::Result<Infallible> {
-        let (library, state) = (directory.join("host.so"), directory.join("host"));
+        let library = directory.join("host.so");
+        let state = directory.join("host");
         compile_library("crates/benchmarks/src/endurance/host.c", &library)?;
         fs::write(&state, [0; 6])?;
         let error = Command::new(if rustix::process::geteuid().is_root() { "env" } else { "sudo" })

@@ -77,7 +77,9 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
     let shim = Shim::build()?;
     let cluster = start_cluster(binary, &directory, &host, &shim)?;
     let disk_bytes = 2_500_000 * args.megabytes + (1 << 30);
-    let (application, recorder, secret) = (&application, &recorder, String::new());
+    let application = &application;
+    let recorder = &recorder;
+    let secret = String::new();
     let mut operator = Operator { cluster, application, recorder, host, shim, directory, secret, disk_bytes };
     operator.secret = operator.gramme("user add app --role write")?;
     operator.gramme("props --type redis 0 strict_keys=lock:*")?;
@@ -96,7 +98,8 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
     // The backlog of that overload is not part of the run. The nodes may close idle connections meanwhile.
     wait_until_idle_within(&nodes, CALIBRATION_TIME)?;
     operator.deploy();
-    let (rate, version) = (capacity / 3.0, operator.gramme("--version")?);
+    let rate = capacity / 3.0;
+    let version = operator.gramme("--version")?;
     let title = format!(
         "{version}, {} MB per node, {rate:.0} operations per second, of a capacity of {capacity:.0}.",
         args.megabytes
@@ -189,7 +192,8 @@ fn overwrite(clients: &mut [Client<'_>], nodes: &[u32]) -> anyhow::Result<()> {
 
 /// Returns the number of operations per second that the clients complete without pauses.
 fn measure_capacity(clients: &mut [Client<'_>]) -> anyhow::Result<f64> {
-    let (started_at, count) = (Instant::now(), AtomicU64::new(0));
+    let started_at = Instant::now();
+    let count = AtomicU64::new(0);
     concurrently(clients, |client| {
         while started_at.elapsed() < CALIBRATION_TIME {
             match client.step() {
@@ -240,8 +244,8 @@ fn under_load(
             });
         }
         for number in 0..LISTENERS {
-            let (mut subscriber, mut watcher) =
-                (Subscriber::new(application), Watcher::new(application, number));
+            let mut subscriber = Subscriber::new(application);
+            let mut watcher = Watcher::new(application, number);
             scope.spawn(move || listen(&mut || subscriber.step()));
             scope.spawn(move || listen(&mut || watcher.step()));
         }
@@ -263,7 +267,8 @@ fn under_load(
 
 fn run_events(args: &Args, operator: &mut Operator<'_>) -> anyhow::Result<()> {
     let events = if args.only.is_empty() { Event::value_variants() } else { &args.only };
-    let (duration, recorder) = (Duration::from_secs(60 * args.minutes), operator.recorder);
+    let duration = Duration::from_secs(60 * args.minutes);
+    let recorder = operator.recorder;
     let until = |time: Duration| time.saturating_sub(recorder.lock().elapsed());
     for (number, event) in (0..).zip(events) {
         sleep(until(duration * 3 / 4 * number / events.len() as u32).max(MIN_PAUSE));

@@ -161,7 +161,8 @@ impl Recorder {
     /// Records the end of an operation, with its latency if it is part of the paced load.
     pub(super) fn record(&self, latency: Option<Duration>, result: &Result<(), Failure>) {
         let mut record = self.lock();
-        let (now, Record { periods, current, .. }) = (record.elapsed(), &mut *record);
+        let now = record.elapsed();
+        let Record { periods, current, .. } = &mut *record;
         let Some(period) = periods.last_mut() else { return };
         if let Some(micros) = latency.map(|latency| latency.as_micros() as u64) {
             period.results.latencies += micros;

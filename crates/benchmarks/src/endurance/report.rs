@@ -199,11 +199,14 @@ pub(super) fn table(record: &Record) -> String {
                 .concat(),
         );
     };
-    let (mut rest, mut duration) = (Results::default(), Duration::ZERO);
+    let mut rest = Results::default();
+    let mut duration = Duration::ZERO;
     for (Period { results, .. }, span) in spans(record).filter(|(period, _)| period.name == NO_EVENT) {
         rest.latencies += &results.latencies;
-        (rest.reconnected, rest.wrong) = (rest.reconnected + results.reconnected, rest.wrong + results.wrong);
-        (rest.rejected, rest.unknown) = (rest.rejected + results.rejected, rest.unknown + results.unknown);
+        rest.reconnected = rest.reconnected + results.reconnected;
+        rest.wrong = rest.wrong + results.wrong;
+        rest.rejected = rest.rejected + results.rejected;
+        rest.unknown = rest.unknown + results.unknown;
         duration += span.end - span.start;
     }
     add(String::new(), "None", duration, &rest);
@@ -234,7 +237,8 @@ pub(super) fn problems(record: &Record, memory_budget_bytes: u64) -> Vec<String>
         problems
             .push(format!("a node used {memory} bytes of memory, but its budget is {memory_budget_bytes}"));
     }
-    let (disk, data) = (peak(record, |usage| usage.disk_bytes), peak(record, |usage| usage.object_bytes));
+    let disk = peak(record, |usage| usage.disk_bytes);
+    let data = peak(record, |usage| usage.object_bytes);
     if disk > MAX_DISK_FACTOR * data + FIXED_DISK_BYTES {
         problems.push(format!("a node used {disk} bytes of disk space for {data} bytes of data"));
     }
@@ -303,7 +307,8 @@ fn draw_panel(
     mesh.disable_x_mesh().max_light_lines(0).y_labels(if is_first { top as usize + 1 } else { 5 });
     mesh.x_label_formatter(&|x| format!("{x} min")).y_label_formatter(&label).draw()?;
     for (number, (_, span)) in (1..).zip(events(record)) {
-        let (left, right) = (minutes(span.start), minutes(span.end));
+        let left = minutes(span.start);
+        let right = minutes(span.end);
         chart.draw_series([Rectangle::new([(left, 0.0), (right, top)], BLACK.mix(0.07).filled())])?;
         // The numbers of short events would overlap in one row.
         let position = (left, top * (1.0 - 0.08 * f64::from(number % 3)));
@@ -335,7 +340,8 @@ mod tests {
         let first = [(NO_EVENT, Tolerance::Nothing, 0), ("Event", Tolerance::Reconnections, 15)];
         let last = (0..=extensions).map(|number| (NO_EVENT, Tolerance::Nothing, 3_550 + 900 * number));
         for (name, tolerance, start) in first.into_iter().chain(last) {
-            let (start, results) = (Duration::from_secs(start), Results::default());
+            let start = Duration::from_secs(start);
+            let results = Results::default();
             record.periods.push(Period { name, tolerance, start, results });
         }
         for second in (5..=4_450 + 900 * extensions).step_by(5) {

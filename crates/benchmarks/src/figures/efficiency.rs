@@ -114,7 +114,8 @@ fn picture(rows: &[Row]) -> String {
     for strategy in 0..3 {
         svg += &curve(rows, strategy);
     }
-    let (x, y) = (WIDTH / 2.0, HEIGHT - 12.0);
+    let x = WIDTH / 2.0;
+    let y = HEIGHT - 12.0;
     let _ = writeln!(
         svg,
         "<text x=\"{x}\" y=\"{y}\" text-anchor=\"middle\">metadata units (circles show the paper's \

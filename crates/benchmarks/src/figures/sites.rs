@@ -97,7 +97,8 @@ const fn x_position(at: f64) -> f64 {
 }
 
 fn draw(steps: &[Step]) -> String {
-    let (from, to) = (x_position(0.5), x_position(2.5));
+    let from = x_position(0.5);
+    let to = x_position(2.5);
     let mut svg = format!(
         "<svg xmlns=\"http://www.w3.org/2000/svg\" viewBox=\"0 0 {WIDTH} {HEIGHT}\" font-family=\"sans-serif\" font-size=\"12\" text-anchor=\"middle\">\n\
          <title>Two sites accept writes during a network partition, and both writes are kept</title>\n\
@@ -110,7 +111,8 @@ fn draw(steps: &[Step]) -> String {
         x_position(3.0),
     );
     for (site, y) in LINES.iter().enumerate() {
-        let (color, end) = (COLORS[site], x_position(4.5));
+        let color = COLORS[site];
+        let end = x_position(4.5);
         let name = ["A", "B"][site];
         let _ = writeln!(
             svg,
@@ -120,7 +122,9 @@ fn draw(steps: &[Step]) -> String {
         let _ = writeln!(svg, "<path d=\"M80 {y}H{end}\" stroke=\"{color}\" stroke-width=\"2\"/>");
     }
     for Step { at, site, action, result } in steps {
-        let (x, y, color) = (x_position(*at), LINES[*site], COLORS[*site]);
+        let x = x_position(*at);
+        let y = LINES[*site];
+        let color = COLORS[*site];
         // Place the action above its result, on the side of the timeline that faces away from the other site.
         let [first, second] = if *site == 0 { [y - 32.0, y - 16.0] } else { [y + 24.0, y + 40.0] };
         let _ = writeln!(svg, "<circle cx=\"{x}\" cy=\"{y}\" r=\"5\" fill=\"{color}\"/>");

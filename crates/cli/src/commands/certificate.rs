@@ -37,7 +37,8 @@ pub(crate) fn run(args: &CertificateArgs) -> anyhow::Result<()> {
             let config = load_supported(config)?;
             certificates::rotate_ca(&config)?;
             record_change();
-            let (ca, key) = (config.ca_file.display(), config.ca_key_file.display());
+            let ca = config.ca_file.display();
+            let key = config.ca_key_file.display();
             write_stdout(
                 format!(
                     "created a new CA; the old CA is still trusted\n\n1. copy {ca} to all other nodes, \
@@ -88,7 +89,8 @@ fn validity(credentials: &Credentials) -> String {
 }
 
 fn show(config: &Config) -> anyhow::Result<()> {
-    let (node, credentials) = (certificates::node_id(config)?, certificates::read(config)?);
+    let node = certificates::node_id(config)?;
+    let credentials = certificates::read(config)?;
     write_stdout(format!("{node} {}\n", validity(&credentials)).as_bytes())?;
     let Some(seconds) = certificates::tls_not_after(config) else { return Ok(()) };
     let expiry = humantime::format_rfc3339_seconds(SystemTime::UNIX_EPOCH + Duration::from_secs(seconds));

@@ -144,7 +144,8 @@ fn split<'a>(mut body: &'a [u8], delimiter: &[u8]) -> Vec<&'a [u8]> {
 fn parse_part(part: &[u8]) -> Option<Version> {
     let part = part.strip_prefix(b"\r\n")?;
     let end = part.windows(4).position(|window| window == b"\r\n\r\n")?;
-    let (headers, body) = (std::str::from_utf8(&part[..end]).ok()?, &part[end + 4..]);
+    let headers = std::str::from_utf8(&part[..end]).ok()?;
+    let body = &part[end + 4..];
     let header = |wanted: &str| {
         let mut lines = headers.split("\r\n").filter_map(|line| line.split_once(": "));
         lines.find(|(name, _)| name.eq_ignore_ascii_case(wanted)).map(|(_, value)| value.to_owned())
@@ -186,7 +187,9 @@ fn watch(args: &GetArgs) -> anyhow::Result<()> {
     let timeout = Duration::from_millis(args.key.timeout.into()) + WATCH_WAIT;
     let client = HttpClient::new(&args.key.endpoint, timeout)?;
     // The ETag of the last printed state is `None` if that state had no value.
-    let (mut has_started, mut tag, mut session) = (false, None::<String>, args.session.clone());
+    let mut has_started = false;
+    let mut tag = None::<String>;
+    let mut session = args.session.clone();
     let mut nodes_behind = 0;
     loop {
         let mut request = read_request(&args.key, args.r.map(|r| r.to_string()), &session);
@@ -229,7 +232,8 @@ fn watch(args: &GetArgs) -> anyhow::Result<()> {
         if !has_started || new_tag != tag {
             print_state(args, &read)?;
         }
-        (has_started, tag) = (true, new_tag);
+        has_started = true;
+        tag = new_tag;
         if let Some(context) = read.context.filter(|context| !context.is_empty()) {
             session = vec![context];
         }

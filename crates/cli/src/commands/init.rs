@@ -31,7 +31,8 @@ pub(crate) fn run(args: &InitArgs) -> anyhow::Result<()> {
     let ring = initial_ring(&cluster, vec![(id, addresses)], layout);
     write_node_files(&config, &Identity::new(&ca, &issued), &ring)?;
     record_change();
-    let (name, file) = (&config.name, args.config.display());
+    let name = &config.name;
+    let file = args.config.display();
     write_stdout(
         format!(
             "created cluster '{cluster}' with one node, {name} ({id}). Each key has one replica\n\nstart the \

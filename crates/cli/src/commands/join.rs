@@ -50,7 +50,9 @@ pub(crate) fn run(args: &JoinArgs) -> anyhow::Result<()> {
     let token = read_token(&args.token)?;
     let node = join(&config, &token)?;
     record_change();
-    let (cluster, name, file) = (&token.cluster, &config.name, args.config.display());
+    let cluster = &token.cluster;
+    let name = &config.name;
+    let file = args.config.display();
     write_stdout(
         format!(
             "joined cluster '{cluster}' as {name} ({node}), which owns no partitions yet\n\nstart the node:    \
@@ -74,7 +76,8 @@ fn read_token(input: &str) -> anyhow::Result<JoinToken> {
 
 /// Renews the node's certificate through the node that created the join token. The private key is kept.
 pub(crate) fn renew(config: &Config, input: &str) -> anyhow::Result<()> {
-    let (key, token) = (NodeKey::from_pem(&fs::read_to_string(&config.key_file)?)?, read_token(input)?);
+    let key = NodeKey::from_pem(&fs::read_to_string(&config.key_file)?)?;
+    let token = read_token(input)?;
     let own_cluster = certificates::read(config)?.cluster().to_owned();
     if token.cluster != own_cluster {
         let text = format!(

@@ -77,16 +77,19 @@ pub(crate) fn run(args: &KeysArgs) -> anyhow::Result<()> {
 
 /// Prints the keys of a key group page by page, and returns the number of keys printed.
 fn print_pages(args: &KeysArgs, client: &HttpClient, path: &str) -> anyhow::Result<usize> {
-    let (max_keys, mut count, mut after) = (args.limit.unwrap_or(u32::MAX) as usize, 0, args.after.clone());
+    let max_keys = args.limit.unwrap_or(u32::MAX) as usize;
+    let mut count = 0;
+    let mut after = args.after.clone();
     loop {
         let from = after.map(|key| format!("&after={}", encode_segment(key.as_bytes())));
-        let (limit, from) =
-            ((max_keys - count).min(limits::MAX_PAGE_KEYS as usize), from.unwrap_or_default());
+        let limit = (max_keys - count).min(limits::MAX_PAGE_KEYS as usize);
+        let from = from.unwrap_or_default();
         let Page { items, next } =
             get(client, format!("{path}&reverse={}&limit={limit}{from}", args.reverse))?;
         let render = |item: &Item| item.lines(&printable_name(&item.key), args.values);
         write_stdout(items.iter().map(render).collect::<String>().as_bytes())?;
-        (count, after) = (count + items.len(), next);
+        count = count + items.len();
+        after = next;
         match &after {
             Some(_) if count < max_keys => continue,
             Some(next) => logging::print_stderr(&format!(

@@ -41,7 +41,8 @@ pub(crate) fn run(
         (Some(_), _) => return Err(exit_error(USAGE, "name databases either in the URL or with --db")),
     };
     let cluster = cluster_address(args, endpoint)?;
-    let (redis, cluster) = (Server::connect(&address)?, Server::connect(&cluster)?);
+    let redis = Server::connect(&address)?;
+    let cluster = Server::connect(&cluster)?;
     ensure!(cluster.is_gramme(), "the cluster's Redis address belongs to another server; check --via");
     let server_checks = match (args.skip_server_checks, args.allow_writes) {
         (true, _) => ServerChecks::Skip,
@@ -68,7 +69,8 @@ pub(crate) fn run(
 
 /// Returns the Redis URLs of the cluster's reachable nodes, with the credentials of the other commands.
 fn cluster_address(args: &MigrationArgs, endpoint: &Endpoint) -> anyhow::Result<Address> {
-    let (mut urls, password) = (args.via.clone(), variable("GRAMME_SECRET"));
+    let mut urls = args.via.clone();
+    let password = variable("GRAMME_SECRET");
     if urls.is_empty() {
         urls = advertised_urls(&HttpClient::new(endpoint, STATUS_TIMEOUT)?)?;
         // Without TLS, any process could be listening at an advertised address, especially a loopback address.

@@ -310,7 +310,8 @@ pub(crate) fn summary(view: &TransfersResponse) -> String {
 }
 
 fn render_transfers(view: &TransfersResponse, names: &NodeNames) -> String {
-    let (copying, switching) = (view.write_both_read_old, view.write_both_read_new);
+    let copying = view.write_both_read_old;
+    let switching = view.write_both_read_new;
     let version = view.layout.version;
     let paused = if view.paused { PAUSED_SUFFIX } else { "" };
     if is_stable(view) {

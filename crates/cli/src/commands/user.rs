@@ -114,7 +114,8 @@ fn find<'a>(list: &'a UsersResponse, name: &str, must_exist: bool) -> anyhow::Re
 
 /// Reads a secret from a file, or from standard input if `path` is `-`.
 fn read_secret(path: &Path) -> anyhow::Result<String> {
-    let (mut text, name) = (String::new(), path.display());
+    let mut text = String::new();
+    let name = path.display();
     let file = File::open(if path == "-" { Path::new("/dev/stdin") } else { path });
     let read = file.and_then(|file| file.take(4 * *SECRET_LENGTHS.end() as u64).read_to_string(&mut text));
     read.map_err(|error| exit_error(USAGE, format!("cannot read {name}: {error}")))?;

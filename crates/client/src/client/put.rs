@@ -93,7 +93,8 @@ impl NodeClocks {
             Ok(ClientMessage::Denied(_)) => return Break(Ok(((method, body), latency))),
             _ => return Break(Err(CallError::NotSent(SendError::Closed))),
         };
-        let (connection, wall_clock_ms) = (rpc.connection().id(), reply.wall_clock_ms);
+        let connection = rpc.connection().id();
+        let wall_clock_ms = reply.wall_clock_ms;
         let sample = ClockSample { connection, wall_clock_ms, received_at: Instant::now() };
         self.samples().insert(rpc.connection().role_id(), sample);
         Continue(sample)
@@ -176,7 +177,8 @@ mod tests {
         /// Starts a node, and returns it with a connected client.
         async fn start() -> (Arc<Self>, Client) {
             let credentials = || Credentials::from_secret([7; 32]).expect("credentials");
-            let (own, (sender, events)) = (credentials(), mpsc::channel::<ConnectionEvent>(16));
+            let own = credentials();
+            let (sender, events) = mpsc::channel::<ConnectionEvent>(16);
             let &Role::Node(id) = own.role() else { panic!("a node certificate") };
             let endpoint = Endpoint::bind(([127, 0, 0, 1], 0).into(), own, Some(MAX_FRAME_BYTES), sender);
             let endpoint = endpoint.expect("an endpoint");
@@ -187,7 +189,8 @@ mod tests {
                 addresses: vec![(id, vec![address.to_string()])],
                 layout: Layout::new(1, 0, 1, vec![Member::new(id)], &[0]).expect("a layout"),
             };
-            let (offset_ms, puts) = (AtomicU64::new(0), Mutex::default());
+            let offset_ms = AtomicU64::new(0);
+            let puts = Mutex::default();
             let node = Arc::new(Self { ring, started_at: Instant::now(), offset_ms, puts });
             tokio::spawn(Arc::clone(&node).serve(endpoint, events));
             let config = Config::new(Arc::into_inner(credentials()).expect("one owner"), [address]);
@@ -210,7 +213,9 @@ mod tests {
                     };
                     let mut body = Vec::new();
                     reply.encode(&mut body);
-                    let (method, id, body) = (reply.method(), frame.id, Bytes::from(body));
+                    let method = reply.method();
+                    let id = frame.id;
+                    let body = Bytes::from(body);
                     let _ = connection.send(Frame { kind: Kind::Reply, method, id, ttl: 0, body });
                 }
             }

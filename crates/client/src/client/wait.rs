@@ -23,17 +23,21 @@ impl Client {
     /// Fails if the request is invalid, or if several nodes have kept failing for the request's timeout. Fails with
     /// [`GetError::SessionNotSatisfied`] only after it has tried every node.
     pub(crate) async fn wait(&self, watch: Watch) -> Result<ClientMessage, Error> {
-        let (key, timeout) = (watch.key.clone(), duration(watch.options.timeout_ms) + TIMEOUT_GRACE);
+        let key = watch.key.clone();
+        let timeout = duration(watch.options.timeout_ms) + TIMEOUT_GRACE;
         let limit = duration(watch.wait_ms) + timeout;
-        let (message, mut body) = (ClientMessage::Watch(watch), Vec::new());
+        let message = ClientMessage::Watch(watch);
+        let mut body = Vec::new();
         message.encode(&mut body);
         let request = (message.method(), Bytes::from(body));
-        let (mut failing_since, mut backoff) = (Instant::now(), MIN_BUSY_BACKOFF);
+        let mut failing_since = Instant::now();
+        let mut backoff = MIN_BUSY_BACKOFF;
         loop {
             self.refresh_topology();
             let mut error = None;
             // Whether a node lacks the session's state, and whether another attempt might still find that state.
-            let (mut is_behind, mut is_inconclusive) = (false, false);
+            let mut is_behind = false;
+            let mut is_inconclusive = false;
             for (attempt, node) in self.route(&key).into_iter().enumerate() {
                 if attempt >= MAX_ATTEMPTS && !is_behind {
                     break;
@@ -50,7 +54,8 @@ impl Client {
                 // A node that held the request for this long was working until now, and the responses of the
                 // nodes before it are out of date.
                 if sent_at.elapsed() > 2 * timeout {
-                    (failing_since, backoff) = (Instant::now(), MIN_BUSY_BACKOFF);
+                    failing_since = Instant::now();
+                    backoff = MIN_BUSY_BACKOFF;
                     is_inconclusive = true;
                 }
             }

@@ -90,7 +90,8 @@ pub fn join(config: &Config, token: &JoinToken) -> anyhow::Result<NodeId> {
 
 /// Sends a join request to the addresses in the join token, and returns the reply.
 pub fn request_join(config: &Config, token: &JoinToken, key: &NodeKey) -> anyhow::Result<JoinReply> {
-    let (addresses, hosts) = (config.addresses()?, certificates::own_hosts(config));
+    let addresses = config.addresses()?;
+    let hosts = certificates::own_hosts(config);
     let message = Join { secret: token.secret, addresses, hosts, supported_version: supported_version() };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(request_from_any(token, key, &JoinMessage::Join(message)))
@@ -113,8 +114,10 @@ async fn request_from_any(
     key: &NodeKey,
     message: &JoinMessage,
 ) -> anyhow::Result<JoinReply> {
-    let (anchor, message) = (token.anchor(), message.to_bytes());
-    let (mut failed, mut code) = (Vec::new(), UNREACHABLE);
+    let anchor = token.anchor();
+    let message = message.to_bytes();
+    let mut failed = Vec::new();
+    let mut code = UNREACHABLE;
     for address in &token.addresses {
         let resolved = match tokio::net::lookup_host(address).await {
             Ok(resolved) => resolved,

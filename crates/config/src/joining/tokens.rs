@@ -145,7 +145,9 @@ mod tests {
         let file = directory.path().join("gramme.toml");
         fs::write(&file, "http_addr = \"127.0.0.1:1\"\nquic_addr = \"127.0.0.1:2\"\n").expect("a file");
         let config = Config::load(&file, &[], |_| None).expect("settings");
-        let (secret, node, other) = ([1; 16], NodeId(1), NodeId(2));
+        let secret = [1; 16];
+        let node = NodeId(1);
+        let other = NodeId(2);
         assert_eq!(redeem(&config, &secret, node), Err(JoinError::UnknownToken));
         create(&config, &secret, Duration::from_secs(60), 2, true).expect("a token");
         assert_eq!(redeem(&config, &secret, node), Ok(true));
@@ -157,7 +159,8 @@ mod tests {
         assert_eq!(redeem(&config, &secret, other), Ok(true));
         assert_eq!(redeem(&config, &secret, NodeId(3)), Err(JoinError::Used));
         // An expired token is deleted when the next one is created.
-        let (old, path) = ([2; 16], tokens_dir(&config));
+        let old = [2; 16];
+        let path = tokens_dir(&config);
         create(&config, &old, Duration::from_secs(60), 1, false).expect("a token");
         let expired = TokenRecord {
             version: VERSION,

@@ -77,7 +77,8 @@ pub(super) fn is_amplified(local: &ShardContext<'_>, hashed_key: &HashedKey, mut
 /// Fallbacks and former owners could hold such a write as well. They report whether they hold any data for the
 /// owners, and those reports were all received during this run.
 pub(super) fn can_read_completely(local: &ShardContext<'_>, partition: PartitionId) -> bool {
-    let (cluster, local_id) = (local.cluster, local.cx.local_id());
+    let cluster = local.cluster;
+    let local_id = local.cx.local_id();
     let mut others = cluster.map.layout().other_owners(partition, local_id);
     local.store.owns(partition)
         && cluster.map.is_stable(partition)
@@ -124,7 +125,8 @@ pub(super) fn apply_mutation(
     }
     let partition = hashed_key.partition;
     // The number of owners that are known to store exactly the versions of `object`.
-    let (mut object, mut copies) = (Arc::clone(&stored), 0);
+    let mut object = Arc::clone(&stored);
+    let mut copies = 0;
     if let Some(CurrentValue { object: found, agreeing_owners }) =
         draft.current.as_ref().filter(|_| !planted!(TrustLocalReplica))
     {
@@ -244,7 +246,8 @@ fn command_context(
     time: TimeBounds,
     new_version: NewVersion,
 ) -> CommandContext {
-    let (ShardContext { cx, cluster, .. }, partition) = (local, hashed_key.partition);
+    let ShardContext { cx, cluster, .. } = local;
+    let partition = hashed_key.partition;
     let w = params.options.w.resolve(cluster.map.replication_factor(), params.properties.w);
     CommandContext {
         time,

@@ -135,7 +135,10 @@ impl PutQueues {
             debug_panic!("a delayed key has no queue");
             return Vec::new();
         };
-        let (mut puts, mut bytes, mut commands, mut sessions) = (Vec::<Entry<WaitingPut>>::new(), 0, 0, 0);
+        let mut puts = Vec::<Entry<WaitingPut>>::new();
+        let mut bytes = 0;
+        let mut commands = 0;
+        let mut sessions = 0;
         while let Some(&id) = queue.ids.front() {
             if let Some(next) = self.waiting.get(id) {
                 bytes += next.put.mutation.size();
@@ -159,7 +162,8 @@ impl PutQueues {
 impl Entry<WaitingPut> {
     fn can_share_batch(&self, other: &Self, now: Instant) -> bool {
         // A batch has the earliest deadline of its puts, which must not be much too early for any of them.
-        let (ours, theirs) = (self.deadline().since(now), other.deadline().since(now));
+        let ours = self.deadline().since(now);
+        let theirs = other.deadline().since(now);
         !self.is_separate && !other.is_separate && ours.min(theirs) >= ours.max(theirs) / 2
     }
 }
@@ -176,22 +180,25 @@ impl Coordinator {
         if !is_combinable(&put) || self.is_overloaded(local.cx) {
             return self.start_put(local, put_id, hashed_key, put);
         }
-        let (cx, queues, options) = (&mut *local.cx, &mut self.put_queues, shared_options(&put));
+        let cx = &mut *local.cx;
+        let queues = &mut self.put_queues;
+        let options = shared_options(&put);
         match queues.queues.get(&put.key) {
             None => {
                 queues.queues.insert(
                     put.key.clone(),
                     Queue { options, ids: VecDeque::new(), max_puts: MAX_BATCH_PUTS },
                 );
-                let (key, started_at) = (put.key.clone(), cx.now.monotonic);
+                let key = put.key.clone();
+                let started_at = cx.now.monotonic;
                 queues.running.insert(put_id, Batch { key, started_at, written_bytes: 0, puts: Vec::new() });
                 self.start_put(local, put_id, hashed_key, put);
             }
             // The running batch may need replicas that this put does not need.
             Some(queue) if queue.options != options => self.start_put(local, put_id, hashed_key, put),
             Some(_) => {
-                let (deadline, memory) =
-                    (cx.deadline_after(put.options.timeout_ms), self.memory.acquire(put.mutation.size()));
+                let deadline = cx.deadline_after(put.options.timeout_ms);
+                let memory = self.memory.acquire(put.mutation.size());
                 let id = queues
                     .waiting
                     .insert(cx, deadline, memory, WaitingPut { put_id, put, is_separate: false })
@@ -207,7 +214,8 @@ impl Coordinator {
         self.hand_over_waiting_puts(local, &key);
         let mut puts = self.put_queues.take_batch(local.cx, &key);
         let Some(first) = puts.first() else { return drop(self.put_queues.queues.remove(&key)) };
-        let (put_id, started_at) = (first.put_id, local.cx.now.monotonic);
+        let put_id = first.put_id;
+        let started_at = local.cx.now.monotonic;
         let mut put = Put { mutation: Mutation::new(WriteOp::Commands(Vec::new())), ..first.put.clone() };
         put.mutation.op =
             WriteOp::Commands(puts.iter().flat_map(|each| each.put.mutation.commands()).cloned().collect());
@@ -267,7 +275,8 @@ impl Coordinator {
         else {
             return debug_panic!("the batch has ended");
         };
-        let (mut requeued, now_ms) = (Vec::new(), cx.now.wall_clock_us / 1_000);
+        let mut requeued = Vec::new();
+        let now_ms = cx.now.wall_clock_us / 1_000;
         let is_late =
             |each: &Entry<WaitingPut>| each.put.options.start_by_ms.is_some_and(|limit| limit <= now_ms);
         match outcome {

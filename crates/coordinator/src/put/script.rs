@@ -80,7 +80,8 @@ impl ScriptLocks {
             cx.stats.requests_overloaded += 1;
             return Err(PutError::Overloaded);
         }
-        let (key, ttl_us) = (hashed_key.key.clone(), deadline.since(cx.now.monotonic));
+        let key = hashed_key.key.clone();
+        let ttl_us = deadline.since(cx.now.monotonic);
         let lock = ScriptLock {
             started_at: cx.now.monotonic,
             waiting: Vec::new(),

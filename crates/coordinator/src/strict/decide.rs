@@ -159,7 +159,8 @@ fn evaluate(local: &mut ShardContext<'_>, proposal: &Proposal, current: &Object,
         return Evaluation::Done(Ok(CrdtOutcome::Unchanged(Replies::new())));
     }
     let ttl = local.cluster.properties(&put.key).map_or(0, |properties| properties.ttl);
-    let (collection_bytes, string_bytes) = (local.cx.limits.collection_bytes, local.cx.limits.string_bytes);
+    let collection_bytes = local.cx.limits.collection_bytes;
+    let string_bytes = local.cx.limits.string_bytes;
     let random = local.cx.random();
     let outcome = match current.begin_strict_write(
         &put.mutation,

@@ -51,7 +51,9 @@ pub(super) async fn restore(
     if options.delivered_at_ms.is_some() {
         check_members(handle).await?;
     }
-    let (mut results, mut tasks, mut buckets) = (Vec::new(), JoinSet::new(), BTreeMap::new());
+    let mut results = Vec::new();
+    let mut tasks = JoinSet::new();
+    let mut buckets = BTreeMap::new();
     for Row { key, object, .. } in rows {
         if tasks.len() >= MAX_CONCURRENT_RESTORES
             && let Some(finished) = tasks.join_next().await
@@ -59,7 +61,8 @@ pub(super) async fn restore(
             results.push(finished.map_err(|_| SHUTTING_DOWN)?);
         }
         let resolution = conflict_resolution(handle, &key, &mut buckets).await;
-        let (handle, options) = (handle.clone(), options.clone());
+        let handle = handle.clone();
+        let options = options.clone();
         tasks.spawn(async move {
             let result = async { restore_key(&handle, &key, &object, resolution?, &options).await }.await;
             (key, result)

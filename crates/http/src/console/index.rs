@@ -132,7 +132,8 @@ fn to_query(search: &IndexSearch) -> Result<Query, HttpError> {
 
 /// Reads the next page that has items. It returns an empty page at the end of the index, or after [`PAGE_TIME`].
 async fn read(handle: &Handle, search: &IndexSearch) -> Result<IndexResult, HttpError> {
-    let (mut query, deadline) = (to_query(search)?, Instant::now() + PAGE_TIME);
+    let mut query = to_query(search)?;
+    let deadline = Instant::now() + PAGE_TIME;
     loop {
         let found = requests::index_page(handle, query.clone()).await?;
         if !found.items.is_empty() || found.next.is_none() || Instant::now() >= deadline {

@@ -87,7 +87,8 @@ impl Location {
 
     /// Returns the first page of a bucket's keys that start with `prefix`.
     pub(super) fn keys(bucket_type: &str, bucket: &[u8], prefix: &[u8]) -> Self {
-        let (bucket_type, start) = (bucket_type.to_owned(), Cursor::at(KeyHash(0)));
+        let bucket_type = bucket_type.to_owned();
+        let start = Cursor::at(KeyHash(0));
         Self::Keys { bucket_type, bucket: bucket.to_vec(), prefix: prefix.to_vec(), start }
     }
 

@@ -55,6 +55,7 @@ fn unassigned(status: &StatusResponse) -> Markup {
             td { (node.version) }
         } }
     };
-    let (title, columns) = ("Nodes without partitions", ["node", "state", "address", "version"].map(Text));
+    let title = "Nodes without partitions";
+    let columns = ["node", "state", "address", "version"].map(Text);
     html! { section { h2 { (title) } (page::table(title, &columns, &rows)) } }
 }

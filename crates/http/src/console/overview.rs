@@ -130,7 +130,8 @@ fn requests(reports: &ClusterStatus, status: &StatusResponse) -> Markup {
 }
 
 fn partitions(ring: &RingHealth, reports: &ClusterStatus, status: &StatusResponse) -> Markup {
-    let (width, replicas) = (ring.cells.len(), reports.replicas);
+    let width = ring.cells.len();
+    let replicas = reports.replicas;
     let [r, w] =
         [reports.r, reports.w].map(|quorum| quorum.resolve(replicas, Quorum::Majority).unwrap_or(replicas));
     html! {

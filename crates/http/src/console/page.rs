@@ -126,7 +126,8 @@ pub(super) fn format_duration(duration: Duration) -> String {
 
 /// Renders a Unix time, and its distance from the cluster's current time.
 pub(super) fn time(handle: &Handle, at: Duration) -> Markup {
-    let (at, now) = (at.min(Duration::from_millis(MAX_EXPIRY_MS)), handle.shared.clock.unix_time());
+    let at = at.min(Duration::from_millis(MAX_EXPIRY_MS));
+    let now = handle.shared.clock.unix_time();
     let distance = format_duration(at.abs_diff(now));
     html! {
         (humantime::format_rfc3339_seconds(UNIX_EPOCH + at).to_string()) " "

@@ -76,7 +76,8 @@ pub(super) async fn keys(
 }
 
 fn request(bucket_type: &str, bucket: Option<Bytes>, start: Cursor) -> ClientListKeys {
-    let (limit, timeout_ms) = (limits::MAX_PAGE_KEYS, DEFAULT_TIMEOUT_MS);
+    let limit = limits::MAX_PAGE_KEYS;
+    let timeout_ms = DEFAULT_TIMEOUT_MS;
     ClientListKeys { bucket_type: bucket_type.to_owned(), bucket, after: Some(start), limit, timeout_ms }
 }
 

@@ -12,7 +12,8 @@ use crate::admin;
 
 pub(super) fn render(handle: &Handle, status: &StatusResponse) -> Markup {
     let entries = handle.shared.slow_log.entries_for(admin::login(handle).as_deref());
-    let (now, threshold) = (handle.shared.clock.unix_time(), handle.shared.slow_log.threshold());
+    let now = handle.shared.clock.unix_time();
+    let threshold = handle.shared.slow_log.threshold();
     let columns =
         [Text("finished"), Number("duration"), Number("size"), Text("request"), Text("key"), Text("client")];
     let rows = html! {

@@ -115,7 +115,10 @@ fn indent_json(json: &str, limit: usize) -> Option<String> {
     if !json.starts_with(['{', '[']) || serde_json::from_str::<IgnoredAny>(json).is_err() {
         return None;
     }
-    let (mut out, mut depth, mut is_string, mut is_escaped) = (String::new(), 0_usize, false, false);
+    let mut out = String::new();
+    let mut depth = 0_usize;
+    let mut is_string = false;
+    let mut is_escaped = false;
     let new_line = |depth: usize| format!("\n{}", "  ".repeat(depth));
     for character in json.chars() {
         match character {

@@ -40,7 +40,8 @@ pub(super) async fn check(
     let had_patterns = changed.iter().any(|database| before.of_database(*database).is_some());
     let bucket_types: &[&str] = if had_patterns { &[STRICT_TYPE, REDIS_TYPE] } else { &[REDIS_TYPE] };
     for &bucket_type in bucket_types {
-        let (bucket_type, bucket) = (bucket_type.to_owned(), bucket.map(Into::into));
+        let bucket_type = bucket_type.to_owned();
+        let bucket = bucket.map(Into::into);
         let mut request = ClientListKeys { bucket_type, bucket, after: None, limit: PAGE_ROWS, timeout_ms };
         loop {
             let page = requests::keys_page(handle, request.clone()).await?;
@@ -58,7 +59,8 @@ pub(super) async fn check(
 /// Returns the reason that the stored `key` prevents a change of the patterns, if it does.
 fn conflict(before: &StrictKeys, after: &StrictKeys, key: &Key) -> Option<String> {
     let database = StrictKeys::database(key.bucket())?;
-    let (old, new) = (before.bucket_type(database, key.key()), after.bucket_type(database, key.key()));
+    let old = before.bucket_type(database, key.key());
+    let new = after.bucket_type(database, key.key());
     let problem = match (key.is_strict(), old == key.bucket_type()) {
         _ if old == new => return None,
         (false, true) => "would become strict and lose its value; delete or rename such keys",
@@ -87,7 +89,8 @@ mod tests {
             all.set(&Scope { bucket_type: REDIS_TYPE.to_owned(), bucket: None }, text.parse().ok());
             all
         };
-        let (before, after) = (with("old both"), with("new both"));
+        let before = with("old both");
+        let after = with("new both");
         let rejected = |bucket_type: &str, bucket: &str| {
             ["old", "new", "both", "neither"].map(|name| {
                 conflict(&before, &after, &Key::new(bucket_type, bucket, name).expect("valid parts"))

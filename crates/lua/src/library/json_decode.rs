@@ -44,7 +44,8 @@ impl<'a> Decoder<'a> {
         match token {
             Token::Scalar(value) => Ok(value),
             Token::Symbol(b'[' | b'{') if depth >= self.settings.decode_max_depth.min(MAX_NESTING) => {
-                let (depth, position) = (depth + 1, self.position);
+                let depth = depth + 1;
+                let position = self.position;
                 Err(error(format!("Found too many nested data structures ({depth}) at character {position}")))
             }
             Token::Symbol(b'[') => self.table(b']', depth + 1),
@@ -55,7 +56,8 @@ impl<'a> Decoder<'a> {
 
     /// Reads the rest of an array or an object, up to the symbol `closing`.
     fn table(&mut self, closing: u8, depth: usize) -> Outcome<Value> {
-        let (table, mut length) = (self.call.lua.create_table()?, 0);
+        let table = self.call.lua.create_table()?;
+        let mut length = 0;
         let mut token = self.token()?;
         if matches!(token, Token::Symbol(symbol) if symbol == closing) {
             return Ok(Value::Table(table));

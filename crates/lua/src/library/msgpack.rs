@@ -56,7 +56,8 @@ impl Encoder<'_> {
     }
 
     fn number(&mut self, number: f64) -> Outcome<()> {
-        let (integer, single) = (number::truncate(number), number as f32);
+        let integer = number::truncate(number);
+        let single = number as f32;
         if integer as f64 == number {
             let (marker, width) = match integer {
                 -32..0x80 => (integer as u8, 0),
@@ -126,7 +127,9 @@ fn unpack(call: &Call<'_>, limit: i64, offset: i64) -> Outcome {
     let Some(rest) = input.get(start..) else {
         return Err(error(format!("Start offset {offset} greater than input length {}.", input.len())));
     };
-    let (mut decoder, mut values, is_all) = (Decoder { call, rest }, Vec::new(), count == 0 && start == 0);
+    let mut decoder = Decoder { call, rest };
+    let mut values = Vec::new();
+    let is_all = count == 0 && start == 0;
     while !decoder.rest.is_empty() && (is_all || values.len() < count) {
         if values.len() == MAX_RESULTS {
             return Err(error("too many return values at once; use unpack_one or unpack_limit instead."));

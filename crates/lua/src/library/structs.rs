@@ -109,7 +109,9 @@ impl<'a> Format<'a> {
 
 fn pack(call: &Call<'_>) -> Outcome {
     let template = call.bytes(1)?;
-    let (mut format, mut output, mut position) = (Format::new(call, &template), Vec::new(), 1);
+    let mut format = Format::new(call, &template);
+    let mut output = Vec::new();
+    let mut position = 1;
     while let Some(Field { kind, size, gap }) = format.next_field(output.len())? {
         output.resize(output.len() + gap, 0);
         position += usize::from(kind != Kind::Padding);
@@ -147,10 +149,12 @@ fn pack(call: &Call<'_>) -> Outcome {
 }
 
 fn unpack(call: &Call<'_>) -> Outcome {
-    let (template, data) = (call.bytes(1)?, call.bytes(2)?);
+    let template = call.bytes(1)?;
+    let data = call.bytes(2)?;
     let start = usize::try_from(call.integer_or(3, 1)?).ok().and_then(|start| start.checked_sub(1));
     let mut offset = start.ok_or_else(|| call.bad_argument(3, "offset must be 1 or greater"))?;
-    let (mut format, mut values) = (Format::new(call, &template), Vec::<Value>::new());
+    let mut format = Format::new(call, &template);
+    let mut values = Vec::<Value>::new();
     let too_short = || call.bad_argument(2, "data string too short");
     while let Some(Field { kind, mut size, gap }) = format.next_field(offset)? {
         if values.len() == MAX_RESULTS {
@@ -198,7 +202,8 @@ fn decode_number(kind: Kind, bytes: &[u8], is_big_endian: bool) -> f64 {
 
 fn size(call: &Call<'_>) -> Outcome {
     let template = call.bytes(1)?;
-    let (mut format, mut total) = (Format::new(call, &template), 0);
+    let mut format = Format::new(call, &template);
+    let mut total = 0;
     while let Some(field) = format.next_field(total)? {
         match (field.kind, field.size) {
             (Kind::Terminated, _) => return Err(call.bad_argument(1, "option 's' has no fixed size")),

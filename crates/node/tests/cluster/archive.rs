@@ -31,7 +31,9 @@ fn binary_serves_commands_and_scripts() -> anyhow::Result<()> {
         version.starts_with(&format!("gramme {VERSION} (")),
         "'{version}' lacks this version or a commit"
     );
-    let (http, quic, redis) = (free_port()?, free_port()?, format!("127.0.0.1:{}", free_port()?));
+    let http = free_port()?;
+    let quic = free_port()?;
+    let redis = format!("127.0.0.1:{}", free_port()?);
     let config = format!(
         "http_addr = \"127.0.0.1:{http}\"\nquic_addr = \"127.0.0.1:{quic}\"\nredis_addr = \"{redis}\"\n"
     );

@@ -139,7 +139,8 @@ fn add_user(cluster: &TestCluster, arguments: &str) -> anyhow::Result<String> {
 fn monitor_and_backup_roles_are_denied_other_operations() -> anyhow::Result<()> {
     supervise!();
     let mut cluster = TestCluster::start(1)?;
-    let (admin, saved) = (cluster.http(0), text(&cluster.state.path().join("saved")));
+    let admin = cluster.http(0);
+    let saved = text(&cluster.state.path().join("saved"));
     admin.put("/buckets/fruit/keys/apple", &[], b"red")?.assert_status(204)?;
     for (role, allowed) in [
         ("monitor", &["/", "/metrics", "/admin/status"][..]),
@@ -197,8 +198,9 @@ fn users_cannot_see_or_delete_resources_of_other_users() -> anyhow::Result<()> {
     let secrets = [add_user(&cluster, billing)?, add_user(&cluster, other)?, add_user(&cluster, guest)?];
     let [billing, other, guest] = secrets.each_ref().map(|secret| cluster.redis(0).with_secret(Some(secret)));
     let _subscriber = subscribe(&billing, "session:abc")?;
-    let (mut billing, mut other, mut guest) =
-        (RawClient::connect(billing)?, RawClient::connect(other)?, RawClient::connect(guest)?);
+    let mut billing = RawClient::connect(billing)?;
+    let mut other = RawClient::connect(other)?;
+    let mut guest = RawClient::connect(guest)?;
     let script_buckets = || -> anyhow::Result<Vec<String>> {
         let listed = cluster.http(0).get("/types/redis/buckets?buckets=true")?.json()?;
         Ok(serde_json::from_value(listed["buckets"].clone())?)
@@ -227,8 +229,8 @@ fn users_cannot_see_or_delete_resources_of_other_users() -> anyhow::Result<()> {
 fn subscriber_is_closed_when_later_granted_database_is_revoked() -> anyhow::Result<()> {
     supervise!();
     let cluster = TestCluster::start(1)?;
-    let (file, secret) =
-        (text(&cluster.state.path().join("secret")), add_user(&cluster, "eve --role read --bucket 1")?);
+    let file = text(&cluster.state.path().join("secret"));
+    let secret = add_user(&cluster, "eve --role read --bucket 1")?;
     std::fs::write(&file, &secret)?;
     let allow = |bucket| {
         cluster.admin(0, &["user", "rotate-secret", "eve", "--secret-file", &file, "--bucket", bucket])
@@ -244,7 +246,8 @@ fn subscriber_is_closed_when_later_granted_database_is_revoked() -> anyhow::Resu
 fn later_login_does_not_protect_commands_of_removed_user() -> anyhow::Result<()> {
     supervise!();
     let cluster = TestCluster::start(1)?;
-    let (secret, other) = (add_user(&cluster, "eve --role write")?, add_user(&cluster, "guest --role read")?);
+    let secret = add_user(&cluster, "eve --role write")?;
+    let other = add_user(&cluster, "guest --role read")?;
     let mut pipeline = RawClient::connect(cluster.redis(0).with_secret(Some(&secret)))?;
     // After a small reply, the whole pipeline fits in one batch.
     pipeline.expect("GET none", "$-1|")?;

@@ -56,7 +56,8 @@ fn old_context_does_not_supersede_unread_values() -> anyhow::Result<()> {
     supervise!();
     let cluster = TestCluster::start(3)?;
     let path = "/buckets/earlier/keys/k";
-    let (a, b) = (cluster.http(0), cluster.http(1));
+    let a = cluster.http(0);
+    let b = cluster.http(1);
     // The context returned by a put covers only that put.
     let own = a.put(path, &[], b"first")?.assert_status(204)?.context()?.to_owned();
     b.put(path, &[], b"stranger")?.assert_status(204)?;

@@ -61,7 +61,8 @@ fn write(cluster: &TestCluster, key: &str) -> anyhow::Result<()> {
 
 /// Copies a running node's directory, and starts a second process from the copy on different ports.
 fn start_clone(cluster: &TestCluster, at: usize) -> anyhow::Result<(ChildGuard, HttpClient)> {
-    let (original, copied) = (cluster.node_dir(at), cluster.node_dir(at).with_file_name("copy"));
+    let original = cluster.node_dir(at);
+    let copied = cluster.node_dir(at).with_file_name("copy");
     let cp = succeeds("cp", &["-r", "-p", &text(&original), &text(&copied)]);
     ensure!(cp, "cannot copy the node directory");
     let settings = copied.join("gramme.toml");

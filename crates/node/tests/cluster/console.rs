@@ -40,7 +40,8 @@ pub(crate) const EXAMPLES: [(&str, &str); 12] = [
 ///
 /// Each hostile name is a field of the hash `0/user`, and a bucket, key and value of the type `lww`.
 pub(crate) fn write_examples(cluster: &TestCluster) -> anyhow::Result<()> {
-    let (node, mut redis) = (cluster.http(0), RawClient::connect(cluster.redis(0))?);
+    let node = cluster.http(0);
+    let mut redis = RawClient::connect(cluster.redis(0))?;
     let members: Vec<String> = (0..250).map(|number| format!("tag{number}")).collect();
     redis.expect(&format!("SADD tags {}", members.join(" ")), ":250|")?;
     redis.expect("SET greeting hello EX 3600\nINCRBY views 17\nHSET user town Oslo", "+OK|:17|:1|")?;
@@ -116,7 +117,8 @@ impl Visitor {
 
     /// Returns the links to the keys or buckets on all pages of a listing.
     fn list(&self, path: &str) -> anyhow::Result<Vec<String>> {
-        let (mut all, mut next) = (Vec::new(), Some(path.to_owned()));
+        let mut all = Vec::new();
+        let mut next = Some(path.to_owned());
         while let Some(path) = next {
             let page = self.open(&path)?;
             let found = links(between(&page, "<ul class=\"names\">", "</ul>"));
@@ -328,7 +330,8 @@ fn lossy_plan_needs_confirmation(admin: &Visitor, reader: &Visitor, node: &HttpC
     ensure!(!admin.expect("/console/nodes", "Commit")?.contains("can lose data"));
     let harmless = shown_plan()?;
     node.stage(&[Change::SetReplicas { n: 2 }])?.assert_status(200)?;
-    let (plan, text) = (shown_plan()?, "set replicas to 2");
+    let plan = shown_plan()?;
+    let text = "set replicas to 2";
     admin.expect("/console/nodes", &format!("type <code>{text}</code>"))?;
     ensure!(!reader.expect("/console/nodes", text)?.contains("<button"));
 

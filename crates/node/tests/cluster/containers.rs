@@ -49,7 +49,8 @@ fn with_containers<const N: usize>(test: fn(&[Container; N]) -> anyhow::Result<(
 }
 
 fn test_cluster(first: &Container, second: &Container) -> anyhow::Result<()> {
-    let (_first, node) = (first.start_default()?, second.start_default()?);
+    let _first = first.start_default()?;
+    let node = second.start_default()?;
     // Both nodes wait until they belong to a cluster.
     first.run(&["init", "--cluster", "shop"])?;
     wait_for("the first node is ready", || first.run(&["status", "--ready"]).is_ok())
@@ -86,7 +87,8 @@ fn test_cluster(first: &Container, second: &Container) -> anyhow::Result<()> {
 fn test_dev(container: &Container) -> anyhow::Result<()> {
     let mode = fs::metadata(container.root.clone() + "/tmp")?.permissions().mode();
     ensure!(mode & 0o7777 == 0o1777, "/tmp has mode {mode:o}");
-    let (http, redis) = (container.port("HTTP")?.to_string(), container.port("REDIS")?.to_string());
+    let http = container.port("HTTP")?.to_string();
+    let redis = container.port("REDIS")?.to_string();
     let mut dev = container.start(&["dev", "--nodes", "1", "--http-port", &http, "--redis-port", &redis])?;
     wait_for("gramme dev is ready", || container.log().lines().any(|line| line == "ready"))?;
     RawClient::connect(&format!("{}:{redis}", external_ip()))?.expect("INCR visits", ":1|")?;

@@ -27,7 +27,8 @@ fn long_table_errors_on_all_nodes_lose_nothing() -> anyhow::Result<()> {
 }
 
 fn temporary_errors_lose_nothing(files: &str, stop: Signal, until_logged: &str) -> anyhow::Result<()> {
-    let (shim, mut cluster) = (Shim::build()?, filled_cluster(3)?);
+    let shim = Shim::build()?;
+    let mut cluster = filled_cluster(3)?;
     (0..3).try_for_each(|at| cluster.stop(at, stop))?;
     shim.break_disk(&format!("read 0 0 {} {files}", i64::MAX))?;
     (0..3).try_for_each(|at| shim.restart(&mut cluster, at, &[]))?;
@@ -42,7 +43,8 @@ fn temporary_errors_lose_nothing(files: &str, stop: Signal, until_logged: &str) 
 #[test]
 fn unreadable_block_heals_only_when_the_other_owners_can_read() -> anyhow::Result<()> {
     supervise!();
-    let (shims, mut cluster) = ([Shim::build()?, Shim::build()?], filled_cluster(3)?);
+    let shims = [Shim::build()?, Shim::build()?];
+    let mut cluster = filled_cluster(3)?;
     for (at, shim) in shims.iter().enumerate() {
         cluster.stop(at, Signal::TERM)?;
         let table = largest_table(&cluster.node_dir(at).join("data"))?;
@@ -61,7 +63,8 @@ fn unreadable_block_heals_only_when_the_other_owners_can_read() -> anyhow::Resul
 #[test]
 fn unreadable_log_block_heals_although_the_store_cannot_open() -> anyhow::Result<()> {
     supervise!();
-    let (shims, mut cluster) = ([Shim::build()?, Shim::build()?], filled_cluster(3)?);
+    let shims = [Shim::build()?, Shim::build()?];
+    let mut cluster = filled_cluster(3)?;
     cluster.stop(1, Signal::TERM)?;
     shims[1].restart(&mut cluster, 1, &[])?;
     cluster.wait_until_ready()?;
@@ -77,7 +80,8 @@ fn unreadable_log_block_heals_although_the_store_cannot_open() -> anyhow::Result
 #[test]
 fn unreadable_manifest_is_restored_from_its_copy() -> anyhow::Result<()> {
     supervise!();
-    let (shim, mut cluster) = (Shim::build()?, filled_cluster(1)?);
+    let shim = Shim::build()?;
+    let mut cluster = filled_cluster(1)?;
     cluster.stop(0, Signal::TERM)?;
     break_block(&shim, &cluster.node_dir(0).join("data/MANIFEST"), 0)?;
     shim.restart(&mut cluster, 0, &["--discard-unreadable"])?;
@@ -89,7 +93,8 @@ fn unreadable_manifest_is_restored_from_its_copy() -> anyhow::Result<()> {
 #[test]
 fn single_node_discards_an_unreadable_block_only_on_command() -> anyhow::Result<()> {
     supervise!();
-    let (shim, mut cluster) = (Shim::build()?, filled_cluster(1)?);
+    let shim = Shim::build()?;
+    let mut cluster = filled_cluster(1)?;
     cluster.stop(0, Signal::TERM)?;
     let table = largest_table(&cluster.node_dir(0).join("data"))?;
     break_block(&shim, &table, 100_000)?;
@@ -117,7 +122,8 @@ fn single_node_discards_an_unreadable_block_only_on_command() -> anyhow::Result<
 #[test]
 fn node_starts_and_serves_reads_although_every_write_lacks_space() -> anyhow::Result<()> {
     supervise!();
-    let (shim, mut cluster) = (Shim::build()?, filled_cluster(1)?);
+    let shim = Shim::build()?;
+    let mut cluster = filled_cluster(1)?;
     cluster.kill(0)?;
     shim.break_disk("full")?;
     shim.restart(&mut cluster, 0, &[])?;
@@ -129,7 +135,8 @@ fn node_starts_and_serves_reads_although_every_write_lacks_space() -> anyhow::Re
 #[test]
 fn sled_is_not_opened_while_block_is_unreadable() -> anyhow::Result<()> {
     supervise!();
-    let (shim, mut cluster) = (Shim::build()?, fill(TestCluster::builder(1).engine("sled").start()?, 1)?);
+    let shim = Shim::build()?;
+    let mut cluster = fill(TestCluster::builder(1).engine("sled").start()?, 1)?;
     cluster.stop(0, Signal::TERM)?;
     let file = cluster.node_dir(0).join("data/engine/db");
     break_block(&shim, &file, fs::metadata(&file)?.len() - 4_096)?;

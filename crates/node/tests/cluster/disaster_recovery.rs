@@ -137,7 +137,8 @@ fn only_reviewed_plan_is_committed(cluster: &TestCluster, dead: &[String]) -> an
     cluster.http(0).stage(&[Change::ForceRemove { node: dead[1].clone() }])?.assert_status(200)?;
     let changed = rejection(&["commit", "--id", plan_id(&reviewed)?])?;
     ensure!(changed.contains("plan-changed") && changed.contains("`gramme plan show`"), "{changed}");
-    let (shown, without_id) = (plan(&["show"])?, rejection(&["commit"])?);
+    let shown = plan(&["show"])?;
+    let without_id = rejection(&["commit"])?;
     ensure!(plan_id(&without_id)? == plan_id(&shown)?, "{shown}{without_id}");
     plan(&["commit", "--id", plan_id(&shown)?]).map(drop)
 }
@@ -220,7 +221,8 @@ fn two_new_disks(cluster: &mut TestCluster) -> anyhow::Result<()> {
     std::fs::remove_dir_all(cluster.node_dir(1).join("data"))?;
     cluster.restart_with(1, &["--lost-disk"])?;
     cluster.wait_until_ready()?;
-    let (node, id) = (cluster.http(2), cluster.node_id(1)?);
+    let node = cluster.http(2);
+    let id = cluster.node_id(1)?;
     let change = [Change::SetWeight { node: id.clone(), weight: 50 }];
     wait_for("a plan is committed", || {
         node.stage(&change).is_ok() && node.commit().is_ok_and(|response| response.status == 200)
@@ -250,8 +252,10 @@ fn rolling_disk_replacement_loses_no_data() -> anyhow::Result<()> {
 fn commit_in_minority_fails() -> anyhow::Result<()> {
     supervise!();
     let mut cluster = start_with_keys(3)?;
-    let (node, id) = (cluster.http(0), cluster.node_id(1)?);
-    let (before, other) = (ring(&node)?, cluster.node_id(2)?);
+    let node = cluster.http(0);
+    let id = cluster.node_id(1)?;
+    let before = ring(&node)?;
+    let other = cluster.node_id(2)?;
     node.stage(&[Change::SetWeight { node: id, weight: 70 }])?.assert_status(200)?;
     (1..3).try_for_each(|at| cluster.kill(at))?;
     node.commit()?.assert_error(503, "no-majority")?;

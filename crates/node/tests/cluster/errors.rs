@@ -139,7 +139,8 @@ fn read_only_bucket_rejects_writes() -> anyhow::Result<()> {
     supervise!();
     let cluster = TestCluster::start(3)?;
     let a = cluster.http(0);
-    let (path, props) = ("/buckets/fixed/keys/k", "/buckets/fixed/props");
+    let path = "/buckets/fixed/keys/k";
+    let props = "/buckets/fixed/props";
     a.put(path, &[], b"1")?.assert_status(204)?;
     a.send("PUT", props, &[], br#"{"props":{"read_only":true}}"#)?.assert_status(204)?;
     a.put(path, &[], b"2")?.assert_error(403, "read-only")?;

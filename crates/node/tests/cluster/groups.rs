@@ -35,7 +35,8 @@ fn range_queries_survive_lost_disks_and_a_restore() -> anyhow::Result<()> {
         cluster.restart_with(at, &["--lost-disk"])?;
         cluster.wait_until_ready()?;
     }
-    let (backup, other) = (cluster.state.path().join("backup"), TestCluster::start(1)?);
+    let backup = cluster.state.path().join("backup");
+    let other = TestCluster::start(1)?;
     cluster.run(&["backup", "--create", text(&backup)?])?;
     other.run(&["restore", text(&backup)?])?;
     check(&other, 0, &keys)
@@ -128,7 +129,8 @@ fn range_queries_respect_their_bounds() -> anyhow::Result<()> {
     http.send("POST", &format!("{KEYS}?prefix=ann"), &[("content-type", "text/plain")], b"")?
         .assert_error(400, "bad-key")?;
     // A write with an item's context replaces all its siblings.
-    let (path, page) = (format!("{KEYS}/bob%2F1"), || http.get(&format!("{KEYS}?prefix=bob/"))?.json());
+    let path = format!("{KEYS}/bob%2F1");
+    let page = || http.get(&format!("{KEYS}?prefix=bob/"))?.json();
     http.put(&path, &[], b"\xff")?.assert_status(204)?;
     let item = page()?["items"][0].clone();
     ensure!(

@@ -36,7 +36,8 @@ fn import_orders(cluster: &TestCluster) -> anyhow::Result<()> {
 
 /// Returns the keys of all pages of a query, which it requests from the `nodes` in turn.
 fn all_keys(nodes: &[HttpClient], query: &str) -> anyhow::Result<Vec<String>> {
-    let (mut keys, mut after) = (Vec::new(), String::new());
+    let mut keys = Vec::new();
+    let mut after = String::new();
     for node in nodes.iter().cycle() {
         let page = node.index_page(&format!("{query}{after}"))?;
         keys.extend(page.items.into_iter().map(|item| item.key));
@@ -109,7 +110,8 @@ fn query_hashes_and_groups(cluster: &TestCluster) -> anyhow::Result<()> {
     let printed = run(cluster, "index query --type redis 0 by-age --gte 30 --lt 40")?;
     ensure!(printed == "31\tuser:8\n34\tuser:7\n", "{printed}");
     for (key, total) in [("ann%2F1", 9), ("ann%2F2", 10), ("bob%2F1", 11)] {
-        let (path, body) = (format!("/types/grouped/buckets/orders/keys/{key}"), json!({ "total": total }));
+        let path = format!("/types/grouped/buckets/orders/keys/{key}");
+        let body = json!({ "total": total });
         cluster.http(0).put(&path, &[], body.to_string().as_bytes())?.assert_status(204)?;
     }
     run(cluster, "index create --type grouped orders by-total --field total:number --per-group")?;
@@ -210,7 +212,8 @@ fn index_survives_outages_and_a_restore() -> anyhow::Result<()> {
         (counter(&cluster.http(1), "index_builds")?, counter(&cluster.http(2), "index_builds")?) == (0, 1)
     );
 
-    let (backup, other) = (cluster.state.path().join("backup"), TestCluster::start(1)?);
+    let backup = cluster.state.path().join("backup");
+    let other = TestCluster::start(1)?;
     cluster.run(&["backup", "--create", text(&backup)?])?;
     other.run(&["restore", "--properties", text(&backup)?])?;
     wait_for("the restored index is built", || other.http(0).is_index_built(BY_STATUS))?;
@@ -246,7 +249,8 @@ fn corrupt_index_is_built_again(engine: &str) -> anyhow::Result<()> {
     cluster.http(0).put("/buckets/orders/keys/marked?w=all", &[], value)?.assert_status(204)?;
     wait_for("all nodes have built the index", || cluster.http(0).is_index_built(BY_STATUS))?;
     cluster.stop(0, Signal::TERM)?;
-    let (mut files, mut flipped) = (Vec::new(), 0);
+    let mut files = Vec::new();
+    let mut flipped = 0;
     files_below(&cluster.node_dir(0).join("data/engine"), &mut files)?;
     for file in files {
         let bytes = fs::read(&file)?;

@@ -37,7 +37,8 @@ fn every_documented_operation_is_served() -> anyhow::Result<()> {
     let cluster = TestCluster::builder(3).plaintext().start()?;
     let openapi = openapi(&cluster)?;
     let a = cluster.http(0).with_openapi(&openapi);
-    let (typed, partition) = ("/types/default/buckets/typed", "partition=0&partition_count=400");
+    let typed = "/types/default/buckets/typed";
+    let partition = "partition=0&partition_count=400";
     for (method, path, body, status) in [
         ("PUT", &*format!("{typed}/props"), r#"{"props": {"r": 1}}"#, 204),
         ("POST", &format!("{typed}/keys"), "value", 201),
@@ -302,8 +303,8 @@ fn conditional_requests_compare_etags() -> anyhow::Result<()> {
     a.put(path, &[("if-none-match", "*")], b"one")?.assert_status(204)?;
     a.put(path, &[("if-none-match", "*")], b"two")?.assert_error(412, "precondition-failed")?;
     let read = b.get(path)?.assert_status(200)?.assert_body(b"one")?;
-    let (tag, context) =
-        (read.header("etag").context("the response has no ETag")?.to_owned(), read.context()?.to_owned());
+    let tag = read.header("etag").context("the response has no ETag")?.to_owned();
+    let context = read.context()?.to_owned();
     b.send("GET", path, &[("if-none-match", &tag)], b"")?
         .assert_status(304)?
         .assert_body(b"")?

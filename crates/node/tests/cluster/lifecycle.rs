@@ -120,7 +120,8 @@ fn dev_start_restarts_nodes() -> anyhow::Result<()> {
         ensure!(output.status.success() && output.stdout.ends_with(b"again\n") == is_eligible, "{output:?}");
         Ok(())
     };
-    let (home, moved) = (dev.node_dir(0), dev.node_dir(0).with_file_name("away"));
+    let home = dev.node_dir(0);
+    let moved = dev.node_dir(0).with_file_name("away");
     std::fs::rename(&home, &moved)?;
     start("n2", false)?;
     std::os::unix::fs::symlink(&moved, &home)?;
@@ -135,7 +136,8 @@ fn dev_start_restarts_nodes() -> anyhow::Result<()> {
 fn zones_stay_available_during_network_partition() -> anyhow::Result<()> {
     supervise!();
     let parent = log_directory()?;
-    let (directory, args) = (parent.path().join("kept"), ["--nodes", "2", "--zones", "a,b"]);
+    let directory = parent.path().join("kept");
+    let args = ["--nodes", "2", "--zones", "a,b"];
     let run = |words: &str, code: i32| {
         let mut command = Command::new(gramme());
         let output = command.arg("dev").args(words.split(' ')).arg("--dir").arg(&directory).output()?;
@@ -299,7 +301,8 @@ fn newer_files_prevent_startup() -> anyhow::Result<()> {
             let mut command = Command::new(gramme());
             let output =
                 command.args(["node", "--config"]).arg(node.join("gramme.toml")).args(more).output()?;
-            let (name, stderr) = (path.display(), String::from_utf8_lossy(&output.stderr));
+            let name = path.display();
+            let stderr = String::from_utf8_lossy(&output.stderr);
             ensure!(output.status.code() == Some(7), "{name}: {output:?}");
             ensure!(stderr.contains("was written by a newer version of Gramme"), "{name}: {stderr}");
             ensure!(!stderr.contains("--lost-disk"), "{name}: {stderr}");

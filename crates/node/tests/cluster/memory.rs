@@ -37,7 +37,8 @@ fn check_evicted_upload_gets_response(cluster: &TestCluster) -> anyhow::Result<(
         )?;
         Ok(stream)
     };
-    let (mut first, mut response) = (upload(0)?, String::new());
+    let mut first = upload(0)?;
+    let mut response = String::new();
     // The node asks for the body once it has reserved the memory.
     first.read_exact(&mut [0; b"HTTP/1.1 100 Continue\r\n\r\n".len()])?;
     let others = (1..80).map(upload).collect::<anyhow::Result<Vec<_>>>()?;
@@ -57,7 +58,8 @@ fn mixed_load_stays_below_the_memory_limit() -> anyhow::Result<()> {
     cluster.stop(0, Signal::TERM)?;
     cluster.restart_with(0, &["--set", &format!("max_memory_mib={LIMIT_MIB}")])?;
     cluster.wait_until_ready()?;
-    let (http, mut client) = (cluster.http(0), RawClient::connect(cluster.redis(0))?);
+    let http = cluster.http(0);
+    let mut client = RawClient::connect(cluster.redis(0))?;
     let set_large = format!("SET large {}", "x".repeat(1_000_000));
     client.expect(&set_large, "+OK|")?;
 
@@ -94,7 +96,8 @@ fn send_without_reading(
     commands: &str,
     count: usize,
 ) -> anyhow::Result<Vec<RawClient>> {
-    let (mut pacer, mut clients) = (RawClient::connect(cluster.redis(0))?, Vec::new());
+    let mut pacer = RawClient::connect(cluster.redis(0))?;
+    let mut clients = Vec::new();
     for _ in 0..count {
         let mut client = RawClient::connect(cluster.redis(0))?;
         client.send(commands)?;
@@ -137,7 +140,8 @@ fn write_with_scripts(cluster: &TestCluster) -> anyhow::Result<()> {
 fn flood_subscribers(cluster: &TestCluster) -> anyhow::Result<()> {
     let subscribers = (0..CHANNELS).map(|channel| subscribe(cluster.redis(0), &channel.to_string()));
     let _subscribers = subscribers.collect::<anyhow::Result<Vec<_>>>()?;
-    let (mut client, message) = (RawClient::connect(cluster.redis(0))?, "x".repeat(8_000));
+    let mut client = RawClient::connect(cluster.redis(0))?;
+    let message = "x".repeat(8_000);
     (0..1_000 * CHANNELS)
         .try_for_each(|at| client.expect(&format!("PUBLISH {} {message}", at % CHANNELS), ":"))
 }

@@ -30,14 +30,18 @@ fn clients_receive_the_configured_certificate() -> anyhow::Result<()> {
     // Kubernetes mounts a Secret with this mode if the pod has an `fsGroup`.
     fs::set_permissions(directory.join("tls.key"), Permissions::from_mode(0o440))?;
     let address = || anyhow::Ok(format!("127.0.0.1:{}", free_port()?));
-    let (http, redis, quic) = (address()?, address()?, address()?);
-    let (config, log) = (directory.join("gramme.toml"), directory.join("log"));
+    let http = address()?;
+    let redis = address()?;
+    let quic = address()?;
+    let config = directory.join("gramme.toml");
+    let log = directory.join("log");
     let settings = format!(
         "name = 'n1'\nhttp_addr = '{http}'\nredis_addr = '{redis}'\nquic_addr = '{quic}'\nhttp_tls = true\n\
          redis_tls = true\ntls_cert_file = 'tls.pem'\ntls_key_file = 'tls.key'\n"
     );
     fs::write(&config, settings)?;
-    let (program, config) = (text(gramme())?, text(&config)?);
+    let program = text(gramme())?;
+    let config = text(&config)?;
     let gramme = |args: &[&str]| output(program, &[args, &["--config", config]].concat());
     gramme(&["init"])?;
     let node =
@@ -46,7 +50,8 @@ fn clients_receive_the_configured_certificate() -> anyhow::Result<()> {
     wait_for("the node is ready", || gramme(&["status", "--ready"]).is_ok())
         .with_context(|| log_tails([log.clone()].into_iter()))?;
 
-    let (company, cluster) = (directory.join("company.pem"), directory.join("ca.pem"));
+    let company = directory.join("company.pem");
+    let cluster = directory.join("ca.pem");
     let secret = gramme(&["user", "add", "ada", "--role", "admin"])?;
     let other = TestCluster::builder(1).plaintext().start()?;
     let url = format!("redis://{}/0", other.redis(0));

@@ -36,7 +36,8 @@ fn packaged_service_forms_a_cluster() -> anyhow::Result<()> {
     supervise!();
     let package: PathBuf = parameter("PACKAGE")?;
     let read = |path: &str| fs::read_to_string(package.join(path));
-    let (unit, config) = (read("usr/lib/systemd/system/gramme.service")?, read("etc/gramme/gramme.toml")?);
+    let unit = read("usr/lib/systemd/system/gramme.service")?;
+    let config = read("etc/gramme/gramme.toml")?;
     test(&package.join("usr/bin/gramme"), &unit, &config)
 }
 
@@ -58,10 +59,12 @@ fn test(gramme: &Path, unit: &str, packaged_config: &str) -> anyhow::Result<()> 
         let [state, etc] = ["state", "etc"].map(|name| here.path().join(format!("n{number}-{name}")));
         fs::create_dir(&state)?;
         fs::create_dir(&etc)?;
-        let (state, etc) = (text(&state)?, text(&etc)?);
+        let state = text(&state)?;
+        let etc = text(&etc)?;
         let localize = |paths: &str| paths.replace("/var/lib/gramme", state).replace("/etc/gramme", etc);
         let config = format!("{etc}/gramme.toml");
-        let (http, quic) = (format!("127.0.0.1:{}", free_port()?), free_port()?);
+        let http = format!("127.0.0.1:{}", free_port()?);
+        let quic = free_port()?;
         let own = format!("name = \"n{number}\"\nhttp_addr = \"{http}\"\nquic_addr = \"127.0.0.1:{quic}\"\n");
         fs::write(&config, localize(packaged_config) + &own)?;
         match &first {

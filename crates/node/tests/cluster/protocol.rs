@@ -203,7 +203,8 @@ fn idle_connections_are_evicted() -> anyhow::Result<()> {
 fn conditions_and_accept_follow_the_http_rules() -> anyhow::Result<()> {
     supervise!();
     let cluster = TestCluster::start(3)?;
-    let (a, b) = (cluster.http(0), cluster.http(1));
+    let a = cluster.http(0);
+    let b = cluster.http(1);
     let path = "/buckets/conditional/keys/k";
     a.put(path, &[], b"0")?.assert_status(204)?;
     // If a condition holds, the write replaces the versions that it was checked against, with or without a context.

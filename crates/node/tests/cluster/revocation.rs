@@ -40,7 +40,8 @@ fn revocation_ends_all_activity_of_credential() -> anyhow::Result<()> {
     *application.secret.lock().expect("no panic") =
         cluster.admin(0, &["user", "add", "app", "--role", "write"])?;
     std::thread::scope(|scope| {
-        let (cluster, application) = (&cluster, &application);
+        let cluster = &cluster;
+        let application = &application;
         let threads = [0, 1, 2].map(|at| scope.spawn(move || application.run(cluster, at)));
         let revoke = || {
             for (command, is_immediate) in SECRET_REVOCATIONS {
@@ -128,7 +129,8 @@ fn remove_admin_who_resists(cluster: &TestCluster) -> anyhow::Result<()> {
     for _ in 0..3 {
         let secret = cluster.admin(0, &["user", "add", "deploy", "--role", "admin"])?;
         let account = cluster.http(0).get("/admin/backup/users")?.json()?["deploy"].to_string();
-        let (rewrites, is_removed) = (AtomicU64::new(0), AtomicBool::new(false));
+        let rewrites = AtomicU64::new(0);
+        let is_removed = AtomicBool::new(false);
         let rewrite = |at| {
             let attacker = HttpClient::new(cluster.http(at).endpoint().with_secret(Some(&secret)));
             while !is_removed.load(Ordering::Relaxed) {
@@ -164,11 +166,14 @@ struct Attack {
 
 impl Attack {
     fn start(cluster: &TestCluster, at: usize) -> anyhow::Result<Self> {
-        let (redis, http) = (cluster.redis(at), cluster.http(at));
-        let (redis, http) = (redis.with_secret(Some(STOLEN)), http.endpoint().with_secret(Some(STOLEN)));
+        let redis = cluster.redis(at);
+        let http = cluster.http(at);
+        let redis = redis.with_secret(Some(STOLEN));
+        let http = http.endpoint().with_secret(Some(STOLEN));
         // Each request is known to be authorized once its response starts with `expected`.
         let send = |request: &str, headers: &str, expected: &str| {
-            let (mut stream, mut start) = (http.connect()?, vec![0; expected.len()]);
+            let mut stream = http.connect()?;
+            let mut start = vec![0; expected.len()];
             write!(
                 stream,
                 "{request} HTTP/1.1\r\nHost: localhost\r\n{}{headers}\r\n",
@@ -179,8 +184,8 @@ impl Attack {
             ensure!(start == expected.as_bytes(), "{request}: {}", start.escape_ascii());
             Ok(stream)
         };
-        let (watch, mut transaction) =
-            (send("GET /buckets/loot/keys/a?wait=300000", "", "")?, RawClient::connect(&redis)?);
+        let watch = send("GET /buckets/loot/keys/a?wait=300000", "", "")?;
+        let mut transaction = RawClient::connect(&redis)?;
         wait_for("the watch starts", || cluster.http(at).stat("watches").is_ok_and(|count| count == 1))?;
         transaction.expect("MULTI\nSET transaction done", "+OK|+QUEUED|")?;
         let upload_headers = "Content-Type: text/plain\r\nContent-Length: 4\r\nExpect: 100-continue\r\n";
@@ -224,7 +229,8 @@ fn revoke_certificates(cluster: &TestCluster) -> anyhow::Result<()> {
     let admin = |at, command: &str| cluster.admin(at, &Vec::from_iter(command.split(' ')));
     let commit = |staged: &str| admin(0, &format!("plan commit --id {}", plan_id(staged)?));
     let read = |at, name: &str| fs::read_to_string(cluster.node_dir(at).join(name));
-    let (trusted, name) = (read(0, "ca.pem")?, cluster.http(0).status()?.cluster);
+    let trusted = read(0, "ca.pem")?;
+    let name = cluster.http(0).status()?.cluster;
     let ca = CertificateAuthority::load(&name, &trusted, read(0, "ca.key")?)?;
     let attack = |certificate: &str, key: &str, protocol| {
         let credentials =
@@ -251,7 +257,8 @@ fn revoke_certificates(cluster: &TestCluster) -> anyhow::Result<()> {
     fs::remove_dir_all(cluster.node_dir(0).join("tokens"))?;
     check_token_is_rejected(cluster, &token, cluster.state.path())?;
 
-    let (client, node) = (attack_as_client("forged", "--role admin")?, ca.issue_node(&[])?);
+    let client = attack_as_client("forged", "--role admin")?;
+    let node = ca.issue_node(&[])?;
     let node = attack(&node.certificate, &node.key, Protocol::Node)?;
     // The fourth node belongs to the attacker, and keeps running.
     let stolen = attack(&read(3, "node.pem")?, &read(3, "node.key")?, Protocol::Client)?;
@@ -292,7 +299,8 @@ impl NativeAttack {
         credentials: &dyn Fn() -> anyhow::Result<Credentials>,
         protocol: Protocol,
     ) -> anyhow::Result<Self> {
-        let (_context, (sender, events)) = (runtime.enter(), mpsc::channel(10_000));
+        let _context = runtime.enter();
+        let (sender, events) = mpsc::channel(10_000);
         let endpoint = Endpoint::bind(([127, 0, 0, 1], 0).into(), Arc::new(credentials()?), None, sender)?;
         let addresses = (0..3).map(|at| cluster.quic_address(at).parse()).collect::<Result<Vec<_>, _>>()?;
         let connect = |address: &_| runtime.block_on(endpoint.connect(*address, protocol, None));

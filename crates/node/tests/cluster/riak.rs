@@ -39,8 +39,10 @@ fn limit_of(http: &HttpClient, path: &str) -> anyhow::Result<Value> {
 fn buckets_inherit_the_properties_of_their_type() -> anyhow::Result<()> {
     supervise!();
     let cluster = TestCluster::start(3)?;
-    let (a, b) = (&cluster.http(0), &cluster.http(1));
-    let (of_type, of_bucket) = ("/types/lww/props", "/types/lww/buckets/b/props");
+    let a = &cluster.http(0);
+    let b = &cluster.http(1);
+    let of_type = "/types/lww/props";
+    let of_bucket = "/types/lww/buckets/b/props";
     ensure!(
         a.get(of_type)?.assert_status(200)?.json()?["props"]["allow_mult"] == false,
         "lww buckets must not allow siblings"
@@ -69,7 +71,8 @@ fn buckets_inherit_the_properties_of_their_type() -> anyhow::Result<()> {
 fn keys_and_buckets_are_listed() -> anyhow::Result<()> {
     supervise!();
     let cluster = TestCluster::start(3)?;
-    let (a, b) = (&cluster.http(0), &cluster.http(1));
+    let a = &cluster.http(0);
+    let b = &cluster.http(1);
     let mut expected: BTreeSet<String> = (0..700).map(|number| format!("key-{number}")).collect();
     for name in &expected {
         a.put(&format!("/buckets/listed/keys/{name}"), &[], b"x")?.assert_status(204)?;
@@ -118,7 +121,8 @@ fn names(list: &Value) -> anyhow::Result<Vec<String>> {
 fn if_not_modified_rejects_stale_contexts() -> anyhow::Result<()> {
     supervise!();
     let cluster = TestCluster::start(3)?;
-    let (a, b) = (&cluster.http(0), &cluster.http(1));
+    let a = &cluster.http(0);
+    let b = &cluster.http(1);
     let path = "/buckets/unmodified/keys/k";
     let context = a.put(path, &[], b"one")?.assert_status(204)?.context()?.to_owned();
     for header in ["x-riak-if-not-modified", "x-gramme-if-not-modified"] {

@@ -47,13 +47,15 @@ fn cluster_grows_and_shrinks_without_losing_writes() -> anyhow::Result<()> {
 #[test]
 fn removed_node_sends_its_clients_away_before_it_exits() -> anyhow::Result<()> {
     supervise!();
-    let (mut cluster, shim) = (TestCluster::start(3)?, Shim::build()?);
+    let mut cluster = TestCluster::start(3)?;
+    let shim = Shim::build()?;
     cluster.stop(2, Signal::TERM)?;
     shim.restart(&mut cluster, 2, &[])?;
     cluster.wait_until_ready()?;
     // The last checkpoint of a large store takes seconds.
     shim.break_disk("hang /engine/")?;
-    let (mut redis, http) = (RawClient::connect(cluster.redis(2))?, cluster.http(2));
+    let mut redis = RawClient::connect(cluster.redis(2))?;
+    let http = cluster.http(2);
     cluster
         .http(0)
         .change_layout(&[Change::SetReplicas { n: 2 }, Change::Remove { node: cluster.node_id(2)? }])?;
@@ -327,7 +329,8 @@ impl Load {
         for worker in self.workers {
             worker.join().map_err(|_| anyhow::anyhow!("a worker panicked"))??;
         }
-        let (requests, excused) = (&self.shared.requests, &self.shared.excused);
+        let requests = &self.shared.requests;
+        let excused = &self.shared.excused;
         Ok(format!(
             "{} requests, of which {} failed shortly after a node was killed",
             requests.load(Ordering::Relaxed),

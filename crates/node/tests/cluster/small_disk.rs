@@ -122,7 +122,8 @@ fn node_that_cannot_open_store_reports_required_space() -> anyhow::Result<()> {
     let mut node = Node::start(3, "fjall", 256)?;
     (0..10).try_for_each(|key| node.put(key))?;
     node.cluster.kill(0)?;
-    let (shim, data_dir) = (Shim::build()?, format!("data_dir={}", node.disk.display()));
+    let shim = Shim::build()?;
+    let data_dir = format!("data_dir={}", node.disk.display());
     let segments = fs::read_dir(node.disk.join("log"))?.flatten().map(|entry| entry.path());
     let segment = segments.filter(|path| path.extension().is_some_and(|extension| extension == "log")).max();
     break_block(&shim, &segment.context("no log")?, 400_000)?;

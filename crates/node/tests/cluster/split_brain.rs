@@ -34,7 +34,8 @@ fn node_is_removed_despite_a_broken_path() -> anyhow::Result<()> {
     let blocked = PathFaults { is_blocked: true, ..PathFaults::default() };
     nodes.proxy().set(order[0], order[1], blocked);
     nodes.proxy().set(order[1], order[0], blocked);
-    let (connected_node, leaves) = (nodes.http(order[2]), &ids[order[3]]);
+    let connected_node = nodes.http(order[2]);
+    let leaves = &ids[order[3]];
     let sees_down = |at: usize, other: usize| {
         nodes.http(order[at]).status().is_ok_and(|seen| {
             seen.nodes.iter().any(|node| node.id == ids[order[other]] && node.state != NodeState::Alive)
@@ -70,7 +71,8 @@ fn stale_initial_member_layout_is_rejected() -> anyhow::Result<()> {
     let real = version(&cluster.http(0))?;
 
     (0..3).try_for_each(|at| cluster.kill(at))?;
-    let (now, lost) = (cluster.node_dir(0), old.path().join("now"));
+    let now = cluster.node_dir(0);
+    let lost = old.path().join("now");
     std::fs::rename(&now, &lost)?;
     copy(old.path(), &now)?;
     cluster.restart(0)?;
@@ -115,7 +117,8 @@ fn split_brain_is_reported_and_merged() -> anyhow::Result<()> {
     };
     set(&nodes, true);
     check_apply_needs_majority(&nodes)?;
-    let (minority, majority) = (nodes.http(0), nodes.http(2));
+    let minority = nodes.http(0);
+    let majority = nodes.http(2);
     let force = json!({ "lost": ids[2..], "accept_data_loss": true }).to_string();
     wait_for("the minority removes the other nodes", || {
         let forced = minority.send("POST", "/admin/plan/unsafe-recover", JSON, force.as_bytes());

@@ -36,7 +36,8 @@ fn token_of(response: HttpResponse, status: u16) -> anyhow::Result<String> {
 
 /// Creates, replaces, deletes and creates the lock, and returns its last token.
 fn conditions(cluster: &TestCluster) -> anyhow::Result<String> {
-    let (node, other) = (cluster.http(0), cluster.http(1));
+    let node = cluster.http(0);
+    let other = cluster.http(1);
     for query in ["r=1", "w=1", "sloppy=true", "w_zones=1"] {
         let path = format!("{LOCK}?{query}");
         node.get(&path)?.assert_error(400, "bad-parameter")?;
@@ -62,7 +63,8 @@ fn conditions(cluster: &TestCluster) -> anyhow::Result<String> {
 /// Checks that a write with a context succeeds only if the key has not changed since.
 fn contexts(cluster: &TestCluster) -> anyhow::Result<()> {
     const CONTEXT: &str = "x-gramme-context";
-    let (node, path) = (cluster.http(0), "/types/strict/buckets/app/keys/config");
+    let node = cluster.http(0);
+    let path = "/types/strict/buckets/app/keys/config";
     let context_of =
         |response: HttpResponse| response.header(CONTEXT).map(str::to_owned).context("no context");
     let first = context_of(node.put(path, &[], b"1")?.assert_status(204)?)?;
@@ -127,7 +129,8 @@ fn backup_and_export_copy_strict_keys() -> anyhow::Result<()> {
         token_of(node.send("POST", path, JSON, operations.to_string().as_bytes())?, 200)?;
     }
     let directory = tempfile::tempdir()?;
-    let (backup, export) = (text(&directory.path().join("backup")), text(&directory.path().join("export")));
+    let backup = text(&directory.path().join("backup"));
+    let export = text(&directory.path().join("export"));
     cluster.run(&["backup", "--create", &backup])?;
     std::fs::write(&export, cluster.run(&["export"])?)?;
 
@@ -153,7 +156,8 @@ fn restore_stops_at_rejected_patterns() -> anyhow::Result<()> {
     supervise!();
     let cluster = TestCluster::start(3)?;
     cluster.http(0).send("POST", COUNTER, JSON, br#"{"increment":5}"#)?.assert_status(200)?;
-    let (node, props) = (cluster.http(0), "/types/redis/buckets/0/props");
+    let node = cluster.http(0);
+    let props = "/types/redis/buckets/0/props";
     node.send("PUT", props, &[], br#"{"props":{"strict_keys":"lock:*"}}"#)?.assert_status(204)?;
     let directory = tempfile::tempdir()?;
     let backup = text(directory.path());

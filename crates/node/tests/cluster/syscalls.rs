@@ -64,7 +64,8 @@ fn directories_are_synced_after_renames() -> anyhow::Result<()> {
     require_program("strace", "strace")?;
     let temporary = tempfile::tempdir()?;
     let directory = temporary.path().canonicalize()?;
-    let (config, trace) = (directory.join("gramme.toml"), directory.join("init-trace"));
+    let config = directory.join("gramme.toml");
+    let trace = directory.join("init-trace");
     let port = free_port()?;
     std::fs::write(&config, format!("http_addr = '127.0.0.1:{port}'\nquic_addr = '127.0.0.1:{port}'\n"))?;
     let [gramme, config, trace] = [gramme(), &config, &trace].map(|path| path.display().to_string());
@@ -141,8 +142,10 @@ fn check(text: &str, data: &Path, address: &str) -> anyhow::Result<()> {
     let is_write = |call: &&Call<'_>| matches!(call.name, "write" | "pwrite64" | "pwritev" | "writev");
     let is_sync = |call: &&Call<'_>| matches!(call.name, "fsync" | "fdatasync");
     let mut dirty: BTreeMap<&str, usize> = BTreeMap::new();
-    let (mut log_writes, mut log_syncs, mut responses, mut files) =
-        (0, 0, 0, std::collections::BTreeSet::new());
+    let mut log_writes = 0;
+    let mut log_syncs = 0;
+    let mut responses = 0;
+    let mut files = std::collections::BTreeSet::new();
     for (at, call) in calls.iter().enumerate() {
         if call.path.starts_with(&data) && is_write(&call) {
             dirty.insert(call.path, at);

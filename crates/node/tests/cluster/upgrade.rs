@@ -203,7 +203,8 @@ fn assert_start_refused(dev: &TestCluster, at: usize, old: Release<'_>, version:
     old.assert_refuses(dev, &["init", "--config", &config], TOO_OLD, version)?;
     std::fs::remove_file(marker)?;
     // `gramme dev` writes new ports to the configuration.
-    let (parent, port) = (tempfile::tempdir()?, free_port()?.to_string());
+    let parent = tempfile::tempdir()?;
+    let port = free_port()?.to_string();
     std::os::unix::fs::symlink(&directory, parent.path().join("n1"))?;
     old.assert_refuses(dev, &["dev", "--dir", &text(parent.path()), "--http-port", &port], TOO_OLD, version)?;
     ensure!(hash_files(&directory)? == before, "the old release changed the node's files");
@@ -224,7 +225,8 @@ fn assert_join_needs_new_release(
     let configure = |name: &str| {
         let path = directory.path().join(name).join("gramme.toml");
         std::fs::create_dir(directory.path().join(name))?;
-        let (http, quic) = (free_port()?, free_port()?);
+        let http = free_port()?;
+        let quic = free_port()?;
         let addresses = format!("http_addr = \"127.0.0.1:{http}\"\nquic_addr = \"127.0.0.1:{quic}\"\n");
         std::fs::write(&path, format!("name = \"{name}\"\n{addresses}"))?;
         anyhow::Ok(text(&path))
@@ -258,7 +260,8 @@ fn assert_restore_needs_upgrade(
 /// Upgrades a cluster from the binary `previous` and downgrades it again, without raising the cluster version.
 fn run_from(previous: &Path, gramme: &Path) -> anyhow::Result<()> {
     println!("upgrading from {} to {}", version(previous)?, version(gramme)?);
-    let (old, new) = (Release::new(previous), Release::new(gramme));
+    let old = Release::new(previous);
+    let new = Release::new(gramme);
     // Each release replays a log of the other on the first node.
     let first = [(0, Signal::KILL, new), (0, Signal::KILL, old)];
     let rolling =

@@ -20,7 +20,8 @@ fn watch_and_stalled_upload_get_responses_when_node_stops() -> anyhow::Result<()
     let mut cluster = TestCluster::start(3)?;
     let absent = "/buckets/carts/keys/bob?wait=60000";
     let node = cluster.http(2);
-    let (mut upload, mut response) = (node.endpoint().connect()?, String::new());
+    let mut upload = node.endpoint().connect()?;
+    let mut response = String::new();
     write!(
         upload,
         "PUT {KEY} HTTP/1.1\r\nHost: localhost\r\n{}Content-Type: a/b\r\nContent-Length: 4\r\n\
@@ -67,8 +68,10 @@ fn put(node: &HttpClient, path: &str, headers: Headers<'_>, value: &[u8]) -> any
 fn watch_returns_when_key_changes() -> anyhow::Result<()> {
     supervise!();
     let cluster = TestCluster::start(3)?;
-    let (node, other) = (&cluster.http(0), &cluster.http(1));
-    let (long, short) = (format!("{KEY}?wait=60000"), format!("{KEY}?wait=30"));
+    let node = &cluster.http(0);
+    let other = &cluster.http(1);
+    let long = format!("{KEY}?wait=60000");
+    let short = format!("{KEY}?wait=30");
     node.get(&short)?.assert_status(404)?;
     let created = wait_during(node, &long, &[], || put(other, KEY, &[], b"pen"))?.assert_body(b"pen")?;
     let known = [
@@ -90,7 +93,8 @@ fn watch_returns_when_key_changes() -> anyhow::Result<()> {
 fn watch_returns_when_page_changes() -> anyhow::Result<()> {
     supervise!();
     let cluster = TestCluster::start(3)?;
-    let (node, other) = (&cluster.http(0), &cluster.http(1));
+    let node = &cluster.http(0);
+    let other = &cluster.http(1);
     let page = format!("{GROUP}?prefix=lobby/");
     let long = format!("{page}&wait=60000");
     let add = || put(other, &format!("{GROUP}/lobby%2F1"), &[], b"hello");
@@ -107,7 +111,8 @@ fn watch_returns_when_page_changes() -> anyhow::Result<()> {
 
 /// Sends a waiting read on a connection of its own.
 fn send_raw(node: &Endpoint) -> anyhow::Result<Stream> {
-    let (mut stream, headers) = (node.connect()?, node.authorization_line());
+    let mut stream = node.connect()?;
+    let headers = node.authorization_line();
     write!(stream, "GET {KEY}?wait=300000 HTTP/1.1\r\nHost: localhost\r\n{headers}\r\n")?;
     Ok(stream)
 }
@@ -128,7 +133,8 @@ fn watch_ends_when_client_disconnects() -> anyhow::Result<()> {
 fn get_command_prints_each_change() -> anyhow::Result<()> {
     supervise!();
     let cluster = TestCluster::start(3)?;
-    let (node, path) = (cluster.http(1), "/buckets/carts/keys/cem");
+    let node = cluster.http(1);
+    let path = "/buckets/carts/keys/cem";
     put(&node, path, &[], b"one")?;
     let mut child = cluster
         .command()

@@ -21,7 +21,8 @@ use xtask::tools;
 fn uvx_starts_a_cluster() -> anyhow::Result<()> {
     supervise!();
     let here = tempfile::tempdir()?;
-    let (wheel, directory) = (parameter::<String>("WHEEL")?, here.path().join("cluster"));
+    let wheel = parameter::<String>("WHEEL")?;
+    let directory = here.path().join("cluster");
     let mut uvx = Command::new(parameter::<String>("UVX")?);
     uvx.env_clear().env("HOME", here.path()).env("PATH", here.path()).current_dir(here.path());
     uvx.arg("--offline").arg("--python").arg(tools::python()?).arg("--from").arg(wheel);

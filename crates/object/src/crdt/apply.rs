@@ -315,7 +315,8 @@ impl Object {
         });
         let bases = bases.map(|(dot, _)| *dot).collect();
         // The new version supersedes exactly the versions merged into it, regardless of the client's context.
-        let (context, random) = (self.context().clone(), new_version.random);
+        let context = self.context().clone();
+        let random = new_version.random;
         Ok(CrdtWrite {
             executor,
             context,

@@ -53,7 +53,9 @@ pub(crate) struct CommandExecutor {
 
 impl CommandExecutor {
     pub(crate) const fn new(state: CrdtState, origin: WriteOrigin, now: u64) -> Self {
-        let (may_take_over, wants_takeover, is_changed) = (false, false, false);
+        let may_take_over = false;
+        let wants_takeover = false;
+        let is_changed = false;
         Self {
             state,
             origin,
@@ -79,7 +81,8 @@ impl CommandExecutor {
         if kind.zip(command.kind()).is_some_and(|(has, needs)| has != needs) {
             return Err(CommandError::WrongType);
         }
-        let (exists, deadline) = (kind.is_some(), kind.map_or(NEVER, |_| self.state.deadline()));
+        let exists = kind.is_some();
+        let deadline = kind.map_or(NEVER, |_| self.state.deadline());
         // The reply, unless it is `number`. A command whose `number` is `None` has changed nothing.
         let mut reply = command.returns_string().then(|| Reply::String(self.string()));
         let number = match command {
@@ -217,7 +220,8 @@ impl CommandExecutor {
     /// Returns the current value and its expiry time, or `None` if the key is absent. A collection may have only the
     /// entries that `projection` selects.
     pub(crate) fn read(&mut self, projection: Option<&Projection>) -> Option<(ValueView, Option<u64>)> {
-        let (writer, now) = (self.writer(), self.origin.timestamp.millis());
+        let writer = self.writer();
+        let now = self.origin.timestamp.millis();
         self.state.update_index(false, self.now);
         // A read must not make the expiry part of the write.
         let mut expired = self.state.has_expired(now).then(|| self.state.clone());
@@ -298,7 +302,8 @@ impl CommandExecutor {
     /// The new element contains the old data, and therefore has the oldest anchor. Otherwise it would undo a concurrent
     /// delete. `content` runs as in [`Self::rewrite`].
     fn extend(&mut self, union: Union, content: impl FnOnce() -> Content) {
-        let (origin, exists) = (self.origin, self.state.kind().is_some());
+        let origin = self.origin;
+        let exists = self.state.kind().is_some();
         let elements = self.state.key_elements_mut();
         let oldest =
             elements.extract_if(.., |element| !element.is_deadline()).map(|element| element.anchor).min();
@@ -386,7 +391,8 @@ impl CommandExecutor {
         let Some((ValueView::Set(set), _)) = self.read(None) else { return Vec::new() };
         let mut random = blake3::Hasher::new().update(&seed.to_le_bytes()).finalize_xof();
         // A Fisher-Yates shuffle of the indexes that stores only the moved ones.
-        let (mut moved, mut members) = (BTreeMap::new(), Vec::new());
+        let mut moved = BTreeMap::new();
+        let mut members = Vec::new();
         for last in (0..set.len()).rev().take(count) {
             let mut bytes = [0; 8];
             random.fill(&mut bytes);
@@ -559,7 +565,8 @@ impl CommandExecutor {
     fn delete_counter(&mut self, deadline: u64) -> bool {
         let has_counts = self.state.key_elements_mut().iter().any(|element| element.count().is_some());
         let Some(anchor) = has_counts.then(|| self.drain_counter()).flatten() else { return false };
-        let (origin, value) = (self.origin, ElementValue::CounterReset(self.now + DRAINED_COUNTER_TTL_MS));
+        let origin = self.origin;
+        let value = ElementValue::CounterReset(self.now + DRAINED_COUNTER_TTL_MS);
         let elements = self.state.key_elements_mut();
         elements.retain(|element| deadline != NEVER || !element.is_deadline());
         elements.push(Element { origin, anchor, value });
@@ -587,7 +594,8 @@ impl CommandExecutor {
             {
                 count.total = count.total.saturating_add(delta);
                 if planted!(CrdtCounterTimestamp) {
-                    (element.origin, element.anchor) = (origin, origin);
+                    element.origin = origin;
+                    element.anchor = origin;
                 }
                 return;
             }
@@ -599,7 +607,8 @@ impl CommandExecutor {
     /// Combines all counts that this node has written to a counter, hash field or score into the oldest one, if
     /// some belong to its earlier actors.
     fn take_over_counts(&mut self, kind: Kind, field: Option<&Bytes>) {
-        let (actor, may_take_over) = (self.origin.actor, self.may_take_over);
+        let actor = self.origin.actor;
+        let may_take_over = self.may_take_over;
         let writers = self.state.writers().iter().filter(|writer| writer.node == self.node);
         let earlier: Vec<Actor> =
             writers.map(|writer| writer.actor).filter(|other| *other != actor).collect();

@@ -106,7 +106,8 @@ pub(crate) struct EncodedState {
 impl EncodedState {
     /// Creates a state without entries.
     pub(crate) fn new(cleared_before: WriteOrigin, writers: Vec<Writer>, key_elements: Vec<Element>) -> Self {
-        let (data, offsets) = (Bytes::new(), Bytes::new());
+        let data = Bytes::new();
+        let offsets = Bytes::new();
         Self { form: Form::Whole, cleared_before, writers, key_elements, kind: None, data, offsets }
     }
 
@@ -174,7 +175,8 @@ impl EncodedState {
         let offsets_len = (u32::from_le_bytes(*entries) as usize).checked_mul(OFFSET_BYTES)?;
         let (data, offsets) = rest.split_at(rest.len().checked_sub(offsets_len)?);
         let mut input = data.get(..offset(offsets, 0).unwrap_or(data.len()))?;
-        let (form, kind) = (input.try_get_u8().ok()?, input.try_get_u8().ok()?);
+        let form = input.try_get_u8().ok()?;
+        let kind = input.try_get_u8().ok()?;
         let form = match form {
             FORM_WHOLE => Form::Whole,
             FORM_PATCH => Form::Patch,
@@ -195,7 +197,8 @@ impl EncodedState {
             node: writer.get_u64_le(),
             observed: Timestamp(writer.get_u64_le()),
         });
-        let (data, offsets) = (body.slice_ref(data), body.slice_ref(offsets));
+        let data = body.slice_ref(data);
+        let offsets = body.slice_ref(offsets);
         let state = Self {
             form,
             cleared_before,
@@ -358,7 +361,9 @@ impl EncodedState {
     }
 
     pub(crate) fn clear_entries(&mut self) {
-        (self.kind, self.data, self.offsets) = (None, Bytes::new(), Bytes::new());
+        self.kind = None;
+        self.data = Bytes::new();
+        self.offsets = Bytes::new();
     }
 }
 
@@ -429,15 +434,17 @@ impl<'a> RawElement<'a> {
     #[inline]
     fn parse(input: &mut &'a [u8]) -> Option<Self> {
         let tag = input.try_get_u8().ok()?;
-        let (writer, timestamp) = (get_varint(input)?, Timestamp(get_u64(input)?));
+        let writer = get_varint(input)?;
+        let timestamp = Timestamp(get_u64(input)?);
         let anchor = if tag & TAG_HAS_ANCHOR == 0 { None } else { Some(get_origin(input)?) };
         let value = match tag & !TAG_HAS_ANCHOR {
             TAG_STRING => RawValue::String(get_bytes(input)?),
             TAG_BITMAP => RawValue::Extended(Union::Bitmap, get_bytes(input)?),
             TAG_HYPERLOGLOG => RawValue::Extended(Union::HyperLogLog, get_bytes(input)?),
             TAG_COUNT => {
-                let (writer, generation, zigzag): (_, _, u128) =
-                    (get_varint(input)?, get_varint(input)?, get_varint(input)?);
+                let writer = get_varint(input)?;
+                let generation = get_varint(input)?;
+                let zigzag: u128 = get_varint(input)?;
                 let total = (zigzag >> 1).cast_signed() ^ -(zigzag & 1).cast_signed();
                 RawValue::Count { writer, generation, total }
             }

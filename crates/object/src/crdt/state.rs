@@ -107,7 +107,8 @@ impl CrdtState {
                 return one.is_patch().cmp(&other.is_patch());
             }
             let actors = |version: &EncodedState| version.writers.iter().map(|writer| writer.actor).collect();
-            let (one, other): (Vec<_>, Vec<_>) = (actors(one), actors(other));
+            let one: Vec<_> = actors(one);
+            let other: Vec<_> = actors(other);
             (other.len(), other).cmp(&(one.len(), one))
         });
         state.writers = versions.first().map(|first| first.writers.clone()).unwrap_or_default();
@@ -126,8 +127,8 @@ impl CrdtState {
     fn observe(&mut self, writer: Writer) {
         match self.writers.iter_mut().find(|known| known.actor == writer.actor) {
             Some(known) => {
-                (known.node, known.observed) =
-                    (known.node.max(writer.node), known.observed.max(writer.observed));
+                known.node = known.node.max(writer.node);
+                known.observed = known.observed.max(writer.observed);
             }
             None => self.writers.push(writer),
         }
@@ -299,8 +300,8 @@ impl CrdtState {
         // An encoded entry means the same in all versions if it uses only the writer indexes that they share.
         let shared_writers = self.bases().iter().filter_map(|base| self.first_differing_writer(base)).min();
         let mut cursors: Vec<_> = self.versions.iter().map(|version| Cursor::new(version, 0)).collect();
-        let (mut changed, base_count) =
-            (self.changes.keys().map(|name| &name[..]).peekable(), self.bases().len());
+        let mut changed = self.changes.keys().map(|name| &name[..]).peekable();
+        let base_count = self.bases().len();
         std::iter::from_fn(move || {
             loop {
                 let (bases, patches) = cursors.split_at_mut(base_count);
@@ -528,7 +529,8 @@ impl CrdtState {
             } else {
                 to.prev()
             };
-            (origin.timestamp, anchor.timestamp) = (origin.timestamp.min(limit), anchor.timestamp.min(limit));
+            origin.timestamp = origin.timestamp.min(limit);
+            anchor.timestamp = anchor.timestamp.min(limit);
             if let ElementValue::Deadline { since, .. } = value {
                 *since = to.millis().min(*since);
             }
@@ -588,7 +590,8 @@ impl CrdtState {
             return None;
         }
         let capacity = self.patches().iter().map(EncodedState::size).sum::<usize>() + 256;
-        let (mut encoder, current) = (self.encoder(Form::Patch, capacity), self.current_patch());
+        let mut encoder = self.encoder(Form::Patch, capacity);
+        let current = self.current_patch();
         for name in names {
             if let Some(elements) = self.changes.get(name) {
                 if !(planted!(PatchForgetRemoval) && elements.is_empty()) {

@@ -52,7 +52,8 @@ fn response_contains_superseding_version_from_owner() {
 #[test]
 fn superseded_dots_are_ignored_if_replica_fails_later() {
     let (mut get, _) = divergent_get();
-    let (first, third) = (Dot::new(Actor(1), 1), Dot::new(Actor(3), 1));
+    let first = Dot::new(Actor(1), 1);
+    let third = Dot::new(Actor(3), 1);
     // C returns another version, so B receives a second dot query.
     let GetAction::CheckDots(_) = get.on_reply(C, GetReply::Object(written(3, 1).into())) else {
         panic!("expected dot queries")
@@ -101,7 +102,8 @@ fn owner_is_queried_once_per_version() {
     let GetAction::CheckDots(queries) = get.on_reply(C, GetReply::Object(written(2, 1).into())) else {
         panic!("expected dot queries")
     };
-    let (first, second) = (Dot::new(Actor(1), 1), Dot::new(Actor(2), 1));
+    let first = Dot::new(Actor(1), 1);
+    let second = Dot::new(Actor(2), 1);
     let query = |node, dots: &[Dot]| DotQuery { node, dots: dots.to_vec() };
     assert_eq!(queries, [query(A, &[second]), query(B, &[second]), query(C, &[first])]);
     assert_eq!(get.on_dots_checked(A, empty_reply(), &[second], &ReplyExtras::default()), GetAction::Wait);

@@ -352,7 +352,9 @@ fn old_and_new_owners_are_counted_separately() {
 /// During a transfer, one fallback replaces an unreachable owner in both sets, and `pw` applies to each set.
 #[test]
 fn fallback_fills_owner_positions_in_both_sets() {
-    let (d, e, f) = (NodeId(4), NodeId(5), NodeId(6));
+    let d = NodeId(4);
+    let e = NodeId(5);
+    let f = NodeId(6);
     let sets = QuorumSets {
         current: ReplicaSet { owners: vec![A, B, C], required: 2 },
         pending: Some(ReplicaSet { owners: vec![C, d, e], required: 2 }),
@@ -616,7 +618,9 @@ fn error_codes_are_stable() {
 /// During a partition transfer, the receipt's owner count holds for both replica sets.
 #[test]
 fn receipt_reports_smaller_owner_count_of_both_sets() {
-    let (d, f, g) = (NodeId(4), NodeId(5), NodeId(6));
+    let d = NodeId(4);
+    let f = NodeId(5);
+    let g = NodeId(6);
     let sets = QuorumSets {
         current: ReplicaSet { owners: vec![A, B], required: 2 },
         pending: Some(ReplicaSet { owners: vec![d, B], required: 2 }),

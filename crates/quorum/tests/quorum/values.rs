@@ -137,7 +137,8 @@ fn omitted_value_deleted_concurrently_reads_as_not_found() {
 /// The version is superseded between the first reply and the value fetch.
 #[test]
 fn omitted_value_superseded_concurrently_reads_as_new_version() {
-    let (mut get, next) = (GetFsm::new(&quorum_sets(1), 0), Dot::new(Actor(2), 1));
+    let mut get = GetFsm::new(&quorum_sets(1), 0);
+    let next = Dot::new(Actor(2), 1);
     reply_without_values(&mut get, B, &full(V));
     get.on_value_timeout();
     let mut newer = full(next);
@@ -203,11 +204,13 @@ fn value_omitted_from_dot_check_is_fetched() {
 
 #[test]
 fn value_that_was_received_is_not_lost_to_later_omission() {
-    let (mut get, both) = (GetFsm::new(&quorum_sets(2), 0), versions(0b11));
+    let mut get = GetFsm::new(&quorum_sets(2), 0);
+    let both = versions(0b11);
     get.on_reply(A, GetReply::Object(full(V).into()));
     assert!(matches!(reply_without_values(&mut get, B, &both), GetAction::CheckDots(_)));
     get.on_reply(C, GetReply::Failed(ReplicaError::Down));
-    let (reply, other) = (GetReply::Object(without_values(&full(V))), Dot::new(Actor(2), 1));
+    let reply = GetReply::Object(without_values(&full(V)));
+    let other = Dot::new(Actor(2), 1);
     assert_eq!(get.on_dots_checked(A, reply, &[], &ReplyExtras::default()), fetch_action(B, &[other]));
     let stripped = both.omit_large_values(8, &[other]).expect("a large value");
     assert_eq!(

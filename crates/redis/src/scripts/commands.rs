@@ -72,7 +72,8 @@ pub(crate) async fn resolve(
         (by_hash @ ("evalsha" | "evalsha_ro"), [name, script, ..]) => {
             let by_source: &'static [u8] = if by_hash == "evalsha" { b"eval" } else { b"eval_ro" };
             if let Some(source) = store.find(script).await {
-                (*name, *script) = (Bytes::from_static(by_source), source);
+                *name = Bytes::from_static(by_source);
+                *script = source;
                 return CommandSpec::by_name(by_source).unwrap_or(spec);
             }
         }
@@ -91,7 +92,8 @@ pub(crate) fn split_keys(arguments: &[Bytes]) -> Outcome<(&[Bytes], &[Bytes])> {
 
 fn parse(arguments: &[Bytes], is_ro_command: bool) -> Outcome<Eval> {
     let (source, rest) = arguments.split_first().ok_or_else(syntax)?;
-    let ((keys, arguments), no_writes) = (split_keys(rest)?, gramme_lua::flags(source)?.no_writes);
+    let (keys, arguments) = split_keys(rest)?;
+    let no_writes = gramme_lua::flags(source)?.no_writes;
     if is_ro_command && !no_writes && source.starts_with(b"#!") {
         return Err(error("Can not execute a script with write flag using *_ro command."));
     }
@@ -152,7 +154,8 @@ fn flush(args: &mut Args<'_>) -> Outcome<Plan> {
     let session = &mut *args.session;
     let allowed = session.authorize(Permission::Bucket(Role::Write, Some(session.bucket().as_bytes())));
     allowed.map_err(|auth_error| from_auth_error(session, "script|flush", &auth_error))?;
-    let (user, peer) = (session.user(), session.peer.ip());
+    let user = session.user();
+    let peer = session.peer.ip();
     tracing::info!(target: AUDIT_TARGET, user, %peer, "audit: deletion of the user's scripts requested");
     Ok(ScriptCommand::Flush.into())
 }

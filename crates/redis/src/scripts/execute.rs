@@ -83,10 +83,13 @@ impl Executor<'_> {
         debug_assert!(scripts.iter().copied().all(is_script), "other commands need a put");
         let scripts: Vec<Command> = scripts.iter().copied().cloned().collect();
         let client = jobs::client_of(&scripts);
-        let (entry, key, peer) = (Entry::from_object(&found.object), key.clone(), self.peer);
+        let entry = Entry::from_object(&found.object);
+        let key = key.clone();
+        let peer = self.peer;
         drop(found);
         // The job holds the value while it waits for a thread.
-        let (mut permit, bytes) = (self.memory.permit(), entry.as_ref().map_or(0, |entry| entry.bytes));
+        let mut permit = self.memory.permit();
+        let bytes = entry.as_ref().map_or(0, |entry| entry.bytes);
         if !permit.try_grow(bytes) {
             return Ok(ScriptRun::NeedsMemory { bytes });
         }
@@ -138,7 +141,8 @@ impl Executor<'_> {
     ) -> Outcome {
         // The first run may be the only one, and must not see a time before the commands that precede it.
         script.client.planned_at_us = self.server.handle.shared.clock.unix_time().as_micros() as u64;
-        let (first_run, peer) = (script.clone(), self.peer);
+        let first_run = script.clone();
+        let peer = self.peer;
         let work = move |attempt: &mut Attempt<'_>| -> Result<(Vec<Bytes>, Option<Key>), MutationError> {
             let mut sandbox = Sandbox::new(attempt, bucket.as_bytes(), None, Some(peer));
             let encoded = sandbox.run(attempt.interpreter, &first_run, Data::without_key(read_only))?;
@@ -155,7 +159,8 @@ impl Executor<'_> {
                 return Ok(step.into_reply());
             }
             let mut result = Ok(gramme_object::Reply::Strings(encoded));
-            let (messages, reply) = (take_messages(&mut result), render(result));
+            let messages = take_messages(&mut result);
+            let reply = render(result);
             let bytes = reply.size() + messages.len();
             if let Some((messages, reply)) = self.reserve_or_wait(bytes, (messages, reply)).await? {
                 self.barrier_messages = messages;

@@ -59,7 +59,9 @@ pub(crate) async fn locate(memory: &mut RequestMemory<'_>, plan: Plan, is_in_blo
 
 /// Returns the name of the first key that a script accesses, if any.
 async fn probe(session: &Session, script: Script, read_only: Option<ReadOnly>) -> Outcome<Option<Bytes>> {
-    let (bucket, peer, client) = (session.bucket(), session.peer.ip(), script.client);
+    let bucket = session.bucket();
+    let peer = session.peer.ip();
+    let client = script.client;
     let work = move |attempt: &mut Attempt<'_>| -> Result<Option<Bytes>, MutationError> {
         let mut sandbox = Sandbox::new(attempt, bucket.as_bytes(), None, Some(peer));
         sandbox.is_probe = true;

@@ -18,7 +18,8 @@ struct RateLimit {
 impl RateLimit {
     /// Creates a limit from the size of a burst and the number of tokens per second.
     fn new((burst, per_second): (usize, usize)) -> Self {
-        let (burst, per_second) = (burst as f64, per_second as f64);
+        let burst = burst as f64;
+        let per_second = per_second as f64;
         Self { burst, per_second, state: Mutex::new((burst, Instant::now())) }
     }
 
@@ -82,7 +83,8 @@ mod tests {
 
     #[test]
     fn bounded_number_of_clients_have_their_own_tokens() {
-        let (limit, now) = (ClientRateLimit::new((10, 0)), Instant::now());
+        let limit = ClientRateLimit::new((10, 0));
+        let now = Instant::now();
         let take = |client: usize| limit.try_take(client as u64, 10, now);
         assert!(take(0) && !take(0));
         assert!((1..=MAX_CLIENTS).all(take));

@@ -325,7 +325,8 @@ impl ScriptHost<'_, '_> {
         }
         let flags = gramme_lua::flags(source).map_err(Abort::Host)?;
         let interpreter = started(interpreter)?;
-        (self.undo, self.may_write) = (None, !is_read_only && !flags.no_writes);
+        self.undo = None;
+        self.may_write = !is_read_only && !flags.no_writes;
         let reply_bytes = max_job_bytes(&self.sandbox.session.server);
         let limits =
             Limits { memory_bytes: self.sandbox.heap_bytes(), reply_bytes, is_quick: self.sandbox.is_quick };
@@ -555,7 +556,8 @@ impl ScriptHost<'_, '_> {
             Data::Snapshot(entry, _) => *entry,
             Data::Copy(copy) => {
                 if !self.is_current {
-                    (self.entry, self.is_current) = (copy.read().map(to_entry), true);
+                    self.entry = copy.read().map(to_entry);
+                    self.is_current = true;
                 }
                 self.entry.as_ref()
             }

@@ -274,7 +274,9 @@ impl UserScripts {
         }
         cached.set_lease(started_at + LEASE);
         if storage == Storage::Pending || storage.needs_extension(self.now_ms()) {
-            let (store, hash, cached) = (self.clone(), hash.to_owned(), Arc::clone(cached));
+            let store = self.clone();
+            let hash = hash.to_owned();
+            let cached = Arc::clone(cached);
             tokio::spawn(async move {
                 match storage {
                     Storage::Pending => store.save(&hash, &cached, false).await,
@@ -330,12 +332,14 @@ impl UserScripts {
 
     /// Writes a script to the bucket if possible, and starts its lease in any case.
     async fn save(&self, hash: &str, cached: &Cached, is_permanent: bool) {
-        let (store, bytes) = (&self.server.scripts.store, cached.source.len() + OVERHEAD_BYTES);
+        let store = &self.server.scripts.store;
+        let bytes = cached.source.len() + OVERHEAD_BYTES;
         let is_reused = cached.storage() == Storage::Pending;
         let limit = if is_reused { &store.extension_limit } else { &store.temporary_limit };
         cached.set_storage(Storage::Pending);
         if is_permanent || limit.try_take(self.client.user, bytes, Instant::now()) {
-            let (content, expires_ms) = (Content::from_body(&cached.source), self.now_ms() + TEMPORARY_MS);
+            let content = Content::from_body(&cached.source);
+            let expires_ms = self.now_ms() + TEMPORARY_MS;
             let (command, storage) = match is_permanent {
                 true => (Command::set(content, Expiry::Never), Storage::Permanent),
                 // A script that is stored permanently must not get an expiry.
@@ -410,7 +414,8 @@ mod tests {
 
     #[test]
     fn cache_evicts_oldest_scripts_of_largest_user() {
-        let (mut cache, source) = (Cache { users: BTreeMap::new(), max_bytes: 4 << 20 }, vec![b' '; 1 << 20]);
+        let mut cache = Cache { users: BTreeMap::new(), max_bytes: 4 << 20 };
+        let source = vec![b' '; 1 << 20];
         cache.insert(&"other".into(), "a", b"return 1");
         for hash in ["a", "b", "c", "c", "d"] {
             assert!(!cache.insert(&"large".into(), hash, &source).has_lease());
@@ -423,8 +428,8 @@ mod tests {
 
     #[test]
     fn used_script_outlasts_newer_ones() {
-        let (mut cache, user) =
-            (Cache { users: BTreeMap::new(), max_bytes: 4 * OVERHEAD_BYTES }, Arc::default());
+        let mut cache = Cache { users: BTreeMap::new(), max_bytes: 4 * OVERHEAD_BYTES };
+        let user = Arc::default();
         cache.insert(&user, "used", b"");
         for number in 0..20_u8 {
             cache.insert(&user, &number.to_string(), b"");

@@ -238,7 +238,8 @@ impl<S: Send + Sync + 'static> Pool<S> {
     fn push(self: &Arc<Self>, job: Job<S>, server: &Arc<S>) {
         let mut queue = self.lock();
         if queue.jobs.len() >= queue.idle_threads && queue.threads < self.max_threads {
-            let (pool, server) = (Arc::clone(self), Arc::downgrade(server));
+            let pool = Arc::clone(self);
+            let server = Arc::downgrade(server);
             let thread = std::thread::Builder::new().name(format!("{}-{}", self.name, queue.threads));
             match thread.stack_size(STACK_BYTES).spawn(move || pool.serve(&server)) {
                 Ok(_) => queue.threads += 1,
@@ -326,7 +327,9 @@ mod tests {
 
     #[test]
     fn expired_jobs_and_those_of_closed_pool_are_dropped() {
-        let (pool, token, later) = (Pool::new("test", 1, FAST_LIMITS, None), Arc::new(()), in_an_hour());
+        let pool = Pool::new("test", 1, FAST_LIMITS, None);
+        let token = Arc::new(());
+        let later = in_an_hour();
         for deadline in [Instant::now(), later, later] {
             enqueue(&pool, deadline, &token);
         }
@@ -339,12 +342,14 @@ mod tests {
 
     #[test]
     fn job_overtakes_queued_jobs_of_other_connections() {
-        let (threads, server, (sender, order)) =
-            (ScriptThreads::new(1), Arc::new(()), std::sync::mpsc::channel());
+        let threads = ScriptThreads::new(1);
+        let server = Arc::new(());
+        let (sender, order) = std::sync::mpsc::channel();
         let gate = Arc::new(Mutex::new(()));
         let closed = gate.lock();
         for connection in [1, 1, 1, 1, 2] {
-            let (gate, sender) = (Arc::clone(&gate), sender.clone());
+            let gate = Arc::clone(&gate);
+            let sender = sender.clone();
             let work = move |_: &mut Attempt<'_, ()>| Ok(gate.lock().is_ok());
             let done = move |(): &(), _| sender.send(connection).expect("a receiver");
             threads.submit(

@@ -113,12 +113,14 @@ mod tests {
 
     #[test]
     fn hot_leaf_is_compared_after_repeated_mismatch_then_backs_off() {
-        let (mut large, partition) = (HotLeaves::default(), PartitionId { prefix: 0, depth: 0 });
+        let mut large = HotLeaves::default();
+        let partition = PartitionId { prefix: 0, depth: 0 };
         let leaf = |number, count| (number, RangeDigest { count, sum: 1 }, RangeDigest { count, sum: 2 });
         let mut filter = |leaves: &[DifferingLeaf], may_back_off| {
             large.filter_stable(partition, leaves.to_vec(), 0, may_back_off, Instant(0))
         };
-        let (small, group) = (leaf(1, 9), leaf(2, 10_000));
+        let small = leaf(1, 9);
+        let group = leaf(2, 10_000);
         assert_eq!(filter(&[small, group], true), None);
         assert_eq!(filter(&[small, leaf(3, 9)], true), Some(vec![small]));
         assert_eq!(

@@ -68,7 +68,8 @@ impl LeafComparison {
     /// Starts comparing the keys in `range` with `peer`. Returns the comparison and its ID.
     pub(super) fn start(local: &mut ShardContext<'_>, peer: NodeId, range: LeafRange) -> (u64, Self) {
         let hashes = |leaf| local.cluster.map.leaf_range(range.partition, leaf);
-        let (next, last) = (hashes(range.leaves.start).0, hashes(range.leaves.end - 1).1);
+        let next = hashes(range.leaves.start).0;
+        let last = hashes(range.leaves.end - 1).1;
         let mut comparison = Self {
             peer,
             range,

@@ -125,8 +125,8 @@ impl AntiEntropy {
     pub fn exchange_progress(&self, peer: NodeId, now: Instant) -> Option<gramme_api::ExchangeProgress> {
         let Exchange { partitions, leaves, keys, started_at, .. } =
             self.peers.get(&peer)?.exchange.as_ref()?;
-        let (partitions, leaves) =
-            (partitions.len() as u64, leaves.iter().map(|range| range.leaves.len() as u64).sum());
+        let partitions = partitions.len() as u64;
+        let leaves = leaves.iter().map(|range| range.leaves.len() as u64).sum();
         Some(gramme_api::ExchangeProgress {
             partitions,
             leaves,
@@ -173,8 +173,9 @@ impl AntiEntropy {
     pub fn reset_after_split(&mut self, local: &mut ShardContext<'_>) {
         let peers = local.cluster.peers.connected();
         peers.iter().for_each(|peer| self.on_peer_down(local, *peer));
-        (self.retirement, self.recovery, self.transfers) =
-            (ActorRetirement::default(), RecoveryProgress::default(), PartitionTransfers::default());
+        self.retirement = ActorRetirement::default();
+        self.recovery = RecoveryProgress::default();
+        self.transfers = PartitionTransfers::default();
         peers.iter().for_each(|peer| self.on_peer_up(local, *peer));
     }
 
@@ -352,7 +353,9 @@ impl AntiEntropy {
         if !partitions.is_empty() {
             charge(&mut self.token_bucket, local.cx, bytes);
         }
-        (exchange.partitions, exchange.awaited, exchange.uncopied) = (partitions.into(), awaited, uncopied);
+        exchange.partitions = partitions.into();
+        exchange.awaited = awaited;
+        exchange.uncopied = uncopied;
         if has_skipped {
             exchange.has_unrepaired = true;
             peer.mark_stale(local.cx.now.monotonic);
@@ -379,7 +382,8 @@ impl AntiEntropy {
             if !local.store.owns(*partition) {
                 continue;
             }
-            let (ours, bits) = (local.store.leaves(*partition), leaf_bits(local.cluster.map.layout()));
+            let ours = local.store.leaves(*partition);
+            let bits = leaf_bits(local.cluster.map.layout());
             let bytes = DIGEST_ENTRY_BYTES * theirs.len() as u64;
             local.cx.stats.anti_entropy_compared_bytes += bytes;
             charge(&mut self.token_bucket, local.cx, bytes);
@@ -602,8 +606,8 @@ impl AntiEntropy {
             && !is_replaced
             && let Ok(theirs) = theirs
         {
-            let (successors, writer) =
-                (theirs.versions().dots().collect(), WriteWaiter::Exchange(number, from));
+            let successors = theirs.versions().dots().collect();
+            let writer = WriteWaiter::Exchange(number, from);
             local.store.drop_superseded(local.cx, &hashed_key, reply.superseded.clone(), successors, writer);
         } else {
             self.on_merged(local, from, number, is_accepted && has_both);
@@ -652,7 +656,9 @@ impl AntiEntropy {
             return;
         };
         if let Some(next) = comparison.through.clone().next(comparison.last) {
-            (comparison.next, comparison.after, comparison.deadline) = (next.0, next.1, None);
+            comparison.next = next.0;
+            comparison.after = next.1;
+            comparison.deadline = None;
             return self.drive(local);
         }
         let Some(LeafComparison { range, keys, received_bytes, is_complete, .. }) =
@@ -710,7 +716,8 @@ impl AntiEntropy {
     /// Handles a former or current owner's request that this node copy all data from that owner's replica of
     /// a partition.
     pub fn on_drain(&mut self, local: &mut ShardContext<'_>, from: NodeId, id: RequestId, request: &Drain) {
-        let (partition, now) = (request.header.partition, local.cx.now.monotonic);
+        let partition = request.header.partition;
+        let now = local.cx.now.monotonic;
         let is_stable = local.cluster.map.is_stable(partition) && local.store.owns(partition);
         let reply_to = ReplyTo { node: from, id };
         let accepted = match local.admit_partition(&request.header) {
@@ -797,7 +804,8 @@ fn leaf_digest(leaves: &[(u32, RangeDigest)], leaf: u32) -> RangeDigest {
 /// that appear in only one list.
 fn differing<N: Copy + Ord>(ours: &[(N, RangeDigest)], theirs: &[(N, RangeDigest)]) -> Vec<N> {
     let to_map = |digests: &[(N, RangeDigest)]| digests.iter().copied().collect::<BTreeMap<N, RangeDigest>>();
-    let (ours, theirs) = (to_map(ours), to_map(theirs));
+    let ours = to_map(ours);
+    let theirs = to_map(theirs);
     let names: BTreeSet<N> = ours.keys().chain(theirs.keys()).copied().collect();
     names.into_iter().filter(|name| ours.get(name) != theirs.get(name)).collect()
 }

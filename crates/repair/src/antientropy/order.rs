@@ -59,7 +59,8 @@ impl Order {
             (replicas, uncopied.contains_key(&id), id)
         });
 
-        let (ineligible, count): (BTreeSet<_>, _) = (reply.ineligible.iter().collect(), others.len());
+        let ineligible: BTreeSet<_> = reply.ineligible.iter().collect();
+        let count = others.len();
         others.retain(|id| !ineligible.contains(id) || theirs(*id) >= local.store.key_count(*id));
         let has_skipped = others.len() < count;
         others.sort_by_cached_key(|_| local.cx.random());

@@ -140,8 +140,8 @@ impl PeerSchedule {
     pub(super) fn mark_stale(&mut self, now: Instant) {
         self.stale_since = Some(now);
         if !self.has_failed {
-            (self.next_exchange_at, self.backoff) =
-                (self.next_exchange_at.min(now + MIN_BACKOFF_US), MIN_BACKOFF_US);
+            self.next_exchange_at = self.next_exchange_at.min(now + MIN_BACKOFF_US);
+            self.backoff = MIN_BACKOFF_US;
         }
     }
 
@@ -191,14 +191,17 @@ impl PeerSchedule {
         self.extension_us = 0;
         if is_partial {
             let delay = if received_bytes >= MAX_RECEIVED_BYTES { 0 } else { URGENT_DELAY_US };
-            (self.is_needed, self.backoff, self.next_exchange_at) = (true, MIN_BACKOFF_US, now + delay);
+            self.is_needed = true;
+            self.backoff = MIN_BACKOFF_US;
+            self.next_exchange_at = now + delay;
             return;
         }
         self.stale_since = self.stale_since.filter(|since| *since >= started_at);
         if keys == 0 {
             return self.backoff(now);
         }
-        (self.backoff, self.next_exchange_at) = (MIN_BACKOFF_US, now + MIN_BACKOFF_US);
+        self.backoff = MIN_BACKOFF_US;
+        self.next_exchange_at = now + MIN_BACKOFF_US;
     }
 
     /// Aborts the current exchange because its deadline has passed.

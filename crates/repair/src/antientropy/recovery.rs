@@ -86,7 +86,8 @@ impl RecoveryProgress {
     /// Ends recovery for the partitions that are proven complete, so that they count toward quorums again.
     pub(super) fn finish_recovery(&mut self, local: &mut ShardContext<'_>) {
         let ShardContext { cx, cluster, store } = local;
-        let (local_id, layout) = (cx.local_id(), cluster.map.layout());
+        let local_id = cx.local_id();
+        let layout = cluster.map.layout();
         let is_recovered = |partition: &PartitionId| {
             // A new owner has no data that the old owners lack.
             let others = layout

@@ -51,8 +51,10 @@ impl ReportPoll {
 
     /// Requests the reports for those of `partitions` that `peer` owns.
     pub(super) fn send(&mut self, local: &mut ShardContext<'_>, peer: NodeId, partitions: &[PartitionId]) {
-        let (layout, local_id) = (local.cluster.map.layout(), local.cx.local_id());
-        let (now, cursor) = (local.cx.now.monotonic, self.cursor.take());
+        let layout = local.cluster.map.layout();
+        let local_id = local.cx.local_id();
+        let now = local.cx.now.monotonic;
+        let cursor = self.cursor.take();
         let is_wanted = |id: &PartitionId| {
             cursor.is_none_or(|cursor| *id > cursor)
                 && layout.is_any_owner(*id, peer)
@@ -76,7 +78,8 @@ impl ReportPoll {
         };
         let id = local.cx.next_request_id();
         local.cx.send(peer, id, RESPONSE_TIMEOUT_US, PeerMessage::Roots(roots));
-        (self.request, self.next_at) = (Some((id, requested)), now + RESPONSE_TIMEOUT_US);
+        self.request = Some((id, requested));
+        self.next_at = now + RESPONSE_TIMEOUT_US;
     }
 
     /// Passes the valid reports in a reply to tombstone GC. Returns `false` if the reply belongs to another

@@ -102,7 +102,9 @@ impl ActorRetirement {
                     continue;
                 }
                 let actors = actors.into_iter().take(MAX_ACTORS_PER_ROUND).collect();
-                let (stage, done, deadline) = (Stage::Query, BTreeSet::new(), now + ROUND_TIMEOUT_US);
+                let stage = Stage::Query;
+                let done = BTreeSet::new();
+                let deadline = now + ROUND_TIMEOUT_US;
                 self.rounds
                     .insert(partition, RetirementRound { actors, stage, done, retry_at: now, deadline });
             }
@@ -156,7 +158,8 @@ impl ActorRetirement {
             let id = cx.next_request_id();
             self.requests.insert(id, (partition, round.stage));
             let header = request_header(cluster, partition);
-            let (actors, commit) = (round.actors.clone(), round.stage == Stage::Retire);
+            let actors = round.actors.clone();
+            let commit = round.stage == Stage::Retire;
             let request = RetireActors { header, actors, commit, timelines: timelines.clone() };
             cx.send(to, id, RETRY_INTERVAL_US, PeerMessage::RetireActors(request));
         }
@@ -207,7 +210,8 @@ impl ActorRetirement {
     /// complete.
     fn advance(&mut self, local: &mut ShardContext<'_>, partition: PartitionId) {
         let Some(round) = self.rounds.get_mut(&partition) else { return debug_panic!("the round has ended") };
-        let (local_id, now) = (local.cx.local_id(), local.cx.now.monotonic);
+        let local_id = local.cx.local_id();
+        let now = local.cx.now.monotonic;
         let layout = local.cluster.map.layout();
         let all_responded = local.cluster.map.others(local_id).all(|node| round.done.contains(&node));
         let next = match round.stage {
@@ -236,7 +240,9 @@ impl ActorRetirement {
             }
             _ => return,
         };
-        (round.stage, round.done, round.retry_at) = (next, BTreeSet::new(), now);
+        round.stage = next;
+        round.done = BTreeSet::new();
+        round.retry_at = now;
         if next == Stage::Retire {
             self.send_requests(local, partition);
         }

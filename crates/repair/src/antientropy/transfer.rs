@@ -75,13 +75,16 @@ impl PartitionTransfers {
         if self.drains.len() >= MAX_CONCURRENT_DRAINS {
             return Err(ReplicaStatus::Overloaded);
         }
-        let (id, since, last_request_at) = (requester.id, now, now);
+        let id = requester.id;
+        let since = now;
+        let last_request_at = now;
         let drain = self.drains.entry((requester.node, partition)).or_insert(PendingDrain {
             id,
             since,
             last_request_at,
         });
-        (drain.id, drain.last_request_at) = (id, now);
+        drain.id = id;
+        drain.last_request_at = now;
         Ok(())
     }
 

@@ -52,7 +52,8 @@ impl LayoutConsensus {
 
     /// Ends the current Paxos decision because a new layout has been adopted.
     pub(crate) fn on_layout(&mut self) {
-        (self.paxos, self.timer) = (None, None);
+        self.paxos = None;
+        self.timer = None;
         // A vote that is still being stored belongs to the old decision. Its completion is still delivered.
         self.pending_effects.clear();
     }
@@ -127,7 +128,9 @@ impl LayoutConsensus {
         {
             return;
         }
-        let (local_id, now, next_id) = (local.cx.local_id(), local.cx.now.monotonic.0, next_layout_id(local));
+        let local_id = local.cx.local_id();
+        let now = local.cx.now.monotonic.0;
+        let next_id = next_layout_id(local);
         let acceptor_state = self
             .acceptor_state
             .as_ref()
@@ -162,7 +165,8 @@ impl LayoutConsensus {
                     self.step_paxos(local, Input::Message { from: to, message });
                 }
                 Effect::Send { to, message } => {
-                    let (id, layout_id) = (local.cx.next_request_id(), next_layout_id(local));
+                    let id = local.cx.next_request_id();
+                    let layout_id = next_layout_id(local);
                     local.cx.send(
                         to,
                         id,

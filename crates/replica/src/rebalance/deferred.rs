@@ -25,7 +25,8 @@ pub(crate) struct DeferredRequests {
 
 impl DeferredRequests {
     pub(crate) fn push(&mut self, cx: &mut StepContext, from: NodeId, id: RequestId, message: PeerMessage) {
-        let (now, added_bytes) = (cx.now.monotonic, size(&message));
+        let now = cx.now.monotonic;
+        let added_bytes = size(&message);
         while let Some((.., message)) = self.waiting.pop_front_if(|(expires_at, ..)| *expires_at <= now) {
             self.bytes -= size(&message);
         }

@@ -186,7 +186,8 @@ impl PlanManager {
         consensus: &mut LayoutConsensus,
     ) -> Option<LayoutDelta> {
         let PendingCommit { staged: StagedPlan { delta, view }, deadline, .. } = self.pending.as_ref()?;
-        let (delta, now) = (delta.clone(), local.cx.now.monotonic);
+        let delta = delta.clone();
+        let now = local.cx.now.monotonic;
         // A node that is being force-removed may have responded since. It may have been this node that was
         // isolated.
         let invalid = view.changes.iter().find_map(|change| validate_change(local, change));
@@ -324,7 +325,8 @@ fn only_force_removes(changes: &[PlanChange]) -> bool {
 /// Returns `None` while partitions are moving, or while any member is unresponsive, because that member may
 /// be lost too.
 pub(super) fn replace_lost_owners(local: &ShardContext<'_>) -> Option<LayoutDelta> {
-    let (local_id, layout) = (local.cx.local_id(), local.cluster.map.layout());
+    let local_id = local.cx.local_id();
+    let layout = local.cluster.map.layout();
     let is_alive =
         |member: &Member| member.id == local_id || local.cluster.peers.state(member.id) == MemberState::Alive;
     if !layout.is_under_replicated()
@@ -364,7 +366,8 @@ impl Target {
             // Neither moves data between nodes.
             return Ok(Self::unchanged(layout));
         }
-        let (mut roster, mut previous) = (layout.roster().clone(), layout.clone());
+        let mut roster = layout.roster().clone();
+        let mut previous = layout.clone();
         let mut new_replicas = None;
         for change in changes {
             apply(change, &mut roster, &mut previous, &mut new_replicas)?;
@@ -547,7 +550,8 @@ fn view(local: &ShardContext<'_>, changes: Vec<PlanChange>, target: &Target) -> 
         }
         owned
     };
-    let (before, after) = (owned(layout), owned(&target.layout));
+    let before = owned(layout);
+    let after = owned(&target.layout);
     let count = |owned: &BTreeMap<NodeId, usize>, id| owned.get(&id).copied().unwrap_or_default();
     let plan_node = |member: &Member| PlanNode {
         id: member.id,

@@ -65,7 +65,9 @@ impl GlobalStep<'_> {
     /// Returns this node's progress, or `None` if it has nothing to receive. `complete` lists the inbound
     /// partitions that have arrived.
     pub(crate) fn receiving(&self, complete: &[PartitionId]) -> Option<Receiving> {
-        let (layout, local_id, totals) = (self.cluster.map.layout(), self.shard.cx.local_id(), self.totals());
+        let layout = self.cluster.map.layout();
+        let local_id = self.shard.cx.local_id();
+        let totals = self.totals();
         let complete: BTreeSet<_> = complete.iter().copied().collect();
         let is_missing = |partition: &PartitionId| {
             layout.is_any_owner(*partition, local_id)
@@ -88,7 +90,8 @@ impl GlobalStep<'_> {
 
     /// Estimates the size of this node's partitions from the nodes whose replicas are complete.
     fn complete_bytes(&self) -> Option<u64> {
-        let (layout, local_id) = (self.cluster.map.layout(), self.shard.cx.local_id());
+        let layout = self.cluster.map.layout();
+        let local_id = self.shard.cx.local_id();
         let owned = layout.partitions().filter(|id| layout.is_any_owner(*id, local_id)).count() as u64;
         let mut counts: BTreeMap<NodeId, u64> = BTreeMap::new();
         for owner in layout.partitions().flat_map(|partition| layout.read_owners(partition)) {
@@ -126,7 +129,8 @@ mod tests {
     fn rate_excludes_writes_of_clients() {
         let mut meter = GrowthMeter::default();
         for second in 0..20 {
-            let (at, complete_bytes) = (Instant(second * 1_000_000), Some(9_000 + 400 * second));
+            let at = Instant(second * 1_000_000);
+            let complete_bytes = Some(9_000 + 400 * second);
             meter.record(Sample { at, bytes: 500 * second, complete_bytes });
         }
         assert_eq!(meter.bytes_per_second(), 100);

@@ -51,7 +51,8 @@ impl StatusPoll {
         }
         self.clients = std::mem::take(&mut self.next_clients);
         self.started_at = local.cx.now.monotonic;
-        let (local_id, peers) = (local.cx.local_id(), &local.cluster.peers);
+        let local_id = local.cx.local_id();
+        let peers = &local.cluster.peers;
         let alive =
             local.cluster.map.others(local_id).filter(|node| peers.state(*node) == MemberState::Alive);
         self.pending = request_progress(local, alive.chain([local_id]).collect(), true);

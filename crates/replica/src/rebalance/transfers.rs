@@ -95,7 +95,8 @@ impl Transfers {
     ///
     /// `own` is this node's progress.
     fn next_delta(&mut self, local: &mut ShardContext<'_>, own: &Progress) -> Option<LayoutDelta> {
-        let (local_id, now) = (local.cx.local_id(), local.cx.now.monotonic);
+        let local_id = local.cx.local_id();
+        let now = local.cx.now.monotonic;
         self.tracker.on_report(now.0, local_id, to_report(own));
         request_progress(local, local.cluster.map.others(local_id).collect(), false);
         let peers = &local.cluster.peers;

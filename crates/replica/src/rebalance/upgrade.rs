@@ -108,7 +108,8 @@ fn announced_versions(
     local: &ShardContext<'_>,
     nodes: impl Iterator<Item = NodeId>,
 ) -> Result<Vec<(NodeId, ClusterVersion)>, PlanError> {
-    let (mut known, mut unknown) = (Vec::new(), Vec::new());
+    let mut known = Vec::new();
+    let mut unknown = Vec::new();
     for node in nodes {
         match announced_version(local, node) {
             Some(version) => known.push((node, version)),

@@ -31,7 +31,8 @@ struct Row {
 
 /// Returns a row of a million bytes for each partition.
 fn rows_for(harness: &Harness) -> BTreeMap<PartitionId, Row> {
-    let (mut rows, partitions) = (BTreeMap::new(), harness.replica.layout().partitions().count());
+    let mut rows = BTreeMap::new();
+    let partitions = harness.replica.layout().partitions().count();
     for number in 0.. {
         let key = Key::new("default", "b", format!("k{number}")).expect("valid parts");
         rows.entry(harness.partition_of(&key)).or_insert_with(|| {
@@ -109,7 +110,8 @@ fn recovery_keeps_low_rate_limit_from_start() {
 #[test]
 fn recovery_at_rate_limit_requests_no_bursts() {
     let mut harness = without_data(ThrottleConfig { max_rate: 8 << 20, ..ThrottleConfig::DEFAULT });
-    let (rows, mut copies_at) = (rows_for(&harness), BTreeMap::<u64, usize>::new());
+    let rows = rows_for(&harness);
+    let mut copies_at = BTreeMap::<u64, usize>::new();
     harness.drive(20 * SECOND, |harness, _, message| {
         let is_copy = matches!(message, PeerMessage::CompareRange(range) if range.keys.is_empty());
         // By then, the tokens that the bucket had at the start are used up.
@@ -179,7 +181,8 @@ fn pages_that_arrive_after_brief_outage_are_merged() {
 #[test]
 fn unanswered_page_causes_no_busy_timer() {
     let mut harness = without_data(ThrottleConfig { max_rate: 1 << 20, ..ThrottleConfig::DEFAULT });
-    let (rows, end) = (rows_for(&harness), harness.now + 8 * SECOND);
+    let rows = rows_for(&harness);
+    let end = harness.now + 8 * SECOND;
     for _ in 0..5_000 {
         harness.drive(1, |_, _, message| match message {
             PeerMessage::CompareRange(_) => None,
@@ -196,7 +199,8 @@ fn unanswered_page_causes_no_busy_timer() {
 fn recovery_receives_each_row_once_and_ends_in_steps() {
     const PARTITIONS: u64 = 256;
     let mut harness = without_data(ThrottleConfig::DEFAULT);
-    let (rows, mut usable_at_half) = (rows_for(&harness), None);
+    let rows = rows_for(&harness);
+    let mut usable_at_half = None;
     harness.drive(60 * SECOND, |harness, _, message| {
         let stats = harness.replica.stats();
         if stats.keys >= PARTITIONS / 2 {
@@ -204,8 +208,8 @@ fn recovery_receives_each_row_once_and_ends_in_steps() {
         }
         reply_with(&rows, message)
     });
-    let (stats, bytes) =
-        (harness.replica.stats(), rows.values().map(|row| row.stored.len() as u64).sum::<u64>());
+    let stats = harness.replica.stats();
+    let bytes = rows.values().map(|row| row.stored.len() as u64).sum::<u64>();
     assert_eq!((stats.keys, stats.partitions_recovering), (PARTITIONS, 0));
     assert_eq!(stats.anti_entropy_transferred_bytes, bytes);
     assert!(usable_at_half >= Some(PARTITIONS / 8), "{usable_at_half:?}");
@@ -286,8 +290,10 @@ fn routine_exchange_shuffles_partitions_and_skips_recovering_ones() {
 
 /// Lets B compare a different row of `key`, whose context covers `dot`.
 pub(crate) fn compare_with(harness: &mut Harness, key: &Key, dot: Dot) -> CompareRangeReply {
-    let (hash, context) = (PARTITIONER.hash(key.as_bytes()).0, [dot].into_iter().collect());
-    let (header, keys) = (harness.header(), vec![ComparedKey { key: key.clone(), digest: 1, context }]);
+    let hash = PARTITIONER.hash(key.as_bytes()).0;
+    let context = [dot].into_iter().collect();
+    let header = harness.header();
+    let keys = vec![ComparedKey { key: key.clone(), digest: 1, context }];
     let range = CompareRange { header, first: hash, last: hash, after: None, last_key: None, keys };
     harness.step(Input::Message { from: B, id: RequestId(5), message: PeerMessage::CompareRange(range) });
     let Some((.., PeerMessage::CompareRangeReply(reply))) = harness.sent.pop() else { panic!("no reply") };
@@ -296,7 +302,8 @@ pub(crate) fn compare_with(harness: &mut Harness, key: &Key, dot: Dot) -> Compar
 
 #[test]
 fn row_is_sent_only_if_peer_lacks_version() {
-    let (mut harness, dot) = (harness(3), Dot::new(Actor(9), 1));
+    let mut harness = harness(3);
+    let dot = Dot::new(Actor(9), 1);
     put_row(&mut harness, &key(), &value(dot), RequestId(1));
     for (covered, objects) in [(dot, 0), (Dot::new(Actor(8), 1), 1)] {
         let reply = compare_with(&mut harness, &key(), covered);

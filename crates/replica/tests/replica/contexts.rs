@@ -156,7 +156,8 @@ fn context_lists_superseded_dots_until_overwrite_is_synced() {
         let mut harness = harness(3);
         let patch =
             PropertiesPatch { durability: Some(BucketDurability::Buffered), ..PropertiesPatch::default() };
-        let (scope, change) = (Harness::scope("b"), PropertiesChange::Set(patch));
+        let scope = Harness::scope("b");
+        let change = PropertiesChange::Set(patch);
         let request = ClientRequest::SetProperties { scope, change, timeout_ms: 1_000 };
         harness.step(Input::Client { request_id: ClientRequestId(77), request });
         harness.commit_all();

@@ -145,7 +145,8 @@ fn far_future_timestamp_is_rejected_and_does_not_shift_clock() {
     let dot = Dot::new(Actor(2), 1);
     let runaway = Timestamp::from_millis(WALL_CLOCK_US / 1_000 + 3_600_000);
     let object: Bytes = Object::from_write(&Context::new(), dot, sibling(runaway)).encode().into();
-    let (header, position) = (harness.header(), ReplicaPosition::default());
+    let header = harness.header();
+    let position = ReplicaPosition::default();
     let write =
         Write { header, key: key(), position, durability: Durability::Synced, dot, object: object.clone() };
     harness.step(Input::Message { from: B, id: RequestId(1), message: PeerMessage::Write(write) });

@@ -57,7 +57,9 @@ struct ExchangeLog {
 
 impl Harness {
     fn receive_write(&mut self, key: &Key, (dot, object): (Dot, Bytes)) {
-        let (header, position, durability) = (self.header(), ReplicaPosition::default(), Durability::Synced);
+        let header = self.header();
+        let position = ReplicaPosition::default();
+        let durability = Durability::Synced;
         let write = Write { header, key: key.clone(), position, durability, dot, object };
         self.step(Input::Message { from: B, id: RequestId(7), message: PeerMessage::Write(write) });
         self.commit_all();
@@ -111,7 +113,8 @@ impl Harness {
 
     /// Advances time by `micros` while the fake peer replies immediately.
     fn exchange_for(&mut self, peer: &FakePeer, micros: u64) -> ExchangeLog {
-        let (end, mut seen) = (self.now + micros, ExchangeLog::default());
+        let end = self.now + micros;
+        let mut seen = ExchangeLog::default();
         self.step(Input::PeerUp(B));
         while self.now < end {
             for (to, id, message) in std::mem::take(&mut self.sent) {
@@ -152,7 +155,9 @@ impl Harness {
     }
 
     fn reply_exchange(&mut self, id: RequestId, roots: Vec<(PartitionId, RangeDigest)>) {
-        let (ineligible, seen, fenced) = (Vec::new(), Vec::new(), LayoutId::new(1, 1));
+        let ineligible = Vec::new();
+        let seen = Vec::new();
+        let fenced = LayoutId::new(1, 1);
         let reply = RootsReply { is_same: roots.is_empty(), roots, ineligible, seen, fenced };
         self.step(Input::Message { from: B, id, message: PeerMessage::RootsReply(reply) });
     }
@@ -194,7 +199,8 @@ fn exchange_times_out_and_ignores_late_replies() {
 fn exchange_compares_all_leaves_with_bounded_concurrency() {
     let mut harness = harness(3);
     harness.step(Input::PeerUp(B));
-    let (partition, (_, id)) = (harness.partition(), harness.wait_for_exchange());
+    let partition = harness.partition();
+    let (_, id) = harness.wait_for_exchange();
     harness.reply_exchange(id, vec![(partition, DIFFERENT_DIGEST)]);
     let id = harness.last_id("Leaves");
     let leaves = vec![PartitionLeaves {
@@ -204,7 +210,8 @@ fn exchange_compares_all_leaves_with_bounded_concurrency() {
     }];
     harness.sent.clear();
     harness.step(Input::Message { from: B, id, message: PeerMessage::LeavesReply(LeavesReply { leaves }) });
-    let (mut in_flight, mut compared) = (Vec::new(), 0);
+    let mut in_flight = Vec::new();
+    let mut compared = 0;
     while harness.replica.stats().anti_entropy_exchanges == 0 {
         harness.commit_all();
         in_flight.extend(std::mem::take(&mut harness.sent));

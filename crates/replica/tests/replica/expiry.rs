@@ -134,7 +134,8 @@ fn stale_replica_does_not_resurrect_purged_value() {
     harness.state_from(C, RequestId(501), &key(), &object);
     assert_eq!(stored(&harness), None);
     // If a stale replica also has a new sibling, only the new sibling is stored.
-    let (mut more, new) = (object.clone(), Dot::new(Actor(3), 1));
+    let mut more = object.clone();
+    let new = Dot::new(Actor(3), 1);
     more.merge(&Object::from_write(&Context::new(), new, version(1, None)));
     harness.state_from(C, RequestId(502), &key(), &more);
     let merged = stored(&harness).expect("a row");
@@ -326,7 +327,8 @@ fn get_of_expiring_value_fails_without_peer_clock_samples() {
     let reads: Vec<_> =
         harness.sent.iter().filter(|(.., message)| message.name() == "Read").cloned().collect();
     for (to, id, _) in reads {
-        let (header, object) = (header(ReplicaStatus::DoneSynced), object.encode().into());
+        let header = header(ReplicaStatus::DoneSynced);
+        let object = object.encode().into();
         let reply = gramme_wire::peer::ReadReply::new(header, object, None);
         harness.step(Input::Message { from: to, id, message: PeerMessage::ReadReply(reply) });
     }
@@ -459,7 +461,8 @@ fn new_owner_touches_value_stored_only_on_old_owners() {
     harness.put(2, touch(&key));
     for (from, id, message) in std::mem::take(&mut harness.sent) {
         if let PeerMessage::Read(_) = message {
-            let (header, object) = (header(ReplicaStatus::DoneSynced), object.encode().into());
+            let header = header(ReplicaStatus::DoneSynced);
+            let object = object.encode().into();
             let message = PeerMessage::ReadReply(ReadReply::new(header, object, None));
             harness.step(Input::Message { from, id, message });
         }
@@ -485,7 +488,8 @@ fn clock_set_back_does_not_drop_last_writer() {
     let mut harness = harness(3);
     harness.connect();
     let key = lww_key(&harness);
-    let (deleted, wrote) = (Dot::new(Actor(2), 1), Dot::new(Actor(2), 2));
+    let deleted = Dot::new(Actor(2), 1);
+    let wrote = Dot::new(Actor(2), 2);
     let at = |minutes: u64| Timestamp::from_millis(WALL_CLOCK_MS - minutes * 60_000);
     let delete = Sibling { timestamp: at(120), content: None, ..version(0, None) };
     let write = Sibling { timestamp: at(30), ..version(0, None) };

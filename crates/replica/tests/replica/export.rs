@@ -37,7 +37,8 @@ impl Harness {
 
     fn reply_rows(&mut self, from: NodeId, objects: Vec<(Key, Bytes)>, through: u64) {
         let header = header(ReplicaStatus::DoneSynced);
-        let (id, missing_keys) = (self.last_id("CompareRange"), Vec::new());
+        let id = self.last_id("CompareRange");
+        let missing_keys = Vec::new();
         let reply =
             CompareRangeReply { last_key: None, header, objects, missing_keys, through, is_corrupt: false };
         self.step(Input::Message { from, id, message: PeerMessage::CompareRangeReply(reply) });
@@ -174,8 +175,8 @@ fn leaf_sum_is_returned_only_if_all_owners_agree() {
         for node in [B, C] {
             let mut leaves = own.clone();
             leaves[0].1.sum += u128::from(!is_same && node == C);
-            let (id, leaves) =
-                (harness.last_id("Leaves"), vec![PartitionLeaves { partition, disk_id: 0, leaves }]);
+            let id = harness.last_id("Leaves");
+            let leaves = vec![PartitionLeaves { partition, disk_id: 0, leaves }];
             let message = PeerMessage::LeavesReply(LeavesReply { leaves });
             harness.step(Input::Message { from: node, id, message });
         }

@@ -24,7 +24,8 @@ struct Writer {
 impl Writer {
     /// Delivers a value that expires in a second if `expires` is set, and otherwise a tombstone.
     fn write(&mut self, harness: &mut Harness, key: Key, expires: bool) {
-        let (partition, now) = (harness.partition_of(&key), (WALL_CLOCK_US + harness.now) / 1_000);
+        let partition = harness.partition_of(&key);
+        let now = (WALL_CLOCK_US + harness.now) / 1_000;
         let counter = self.counters.entry(partition).or_default();
         *counter += 1;
         let sibling = Sibling {
@@ -175,7 +176,8 @@ fn partitions_of_one_slot_are_swept_in_turn() {
         let key = Key::new("default", "b", format!("k{number}")).expect("valid parts");
         writer.write(&mut harness, key, true);
     }
-    let (end, mut expired) = (harness.now + 30 * SECOND, 0);
+    let end = harness.now + 30 * SECOND;
+    let mut expired = 0;
     while harness.now < end {
         // This runs only the next timer.
         writer.drive(&mut harness, 1, &[]);

@@ -184,7 +184,8 @@ fn handoff_respects_background_rate() {
     harness.advance(2 * SECOND);
     harness.sent.clear();
     harness.step(Input::PeerUp(owner));
-    let (mut bytes, started_at) = (0, harness.now);
+    let mut bytes = 0;
+    let started_at = harness.now;
     while !harness.hints.is_empty() {
         for (_, id, hint) in harness.take_sent_hints() {
             bytes += hint.len() as u64;

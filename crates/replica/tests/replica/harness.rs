@@ -271,7 +271,8 @@ impl Harness {
         recipient_position: Option<SignedPosition>,
         wall_clock_us: u64,
     ) {
-        let (properties, acked_boot) = (self.properties_digest(), self.replica.boot());
+        let properties = self.properties_digest();
+        let acked_boot = self.replica.boot();
         let acked_data_loss_count = self.replica.stats().data_loss_events;
         let handoff_watermark = HandoffWatermark { until_ms: wall_clock_us / 1_000, exceptions: Vec::new() };
         let heartbeat = Heartbeat {
@@ -297,8 +298,8 @@ impl Harness {
     }
 
     pub(crate) fn properties_digest(&mut self) -> u64 {
-        let (mut effects, now) =
-            (Vec::new(), Now { monotonic: Instant(self.now), wall_clock_us: WALL_CLOCK_US + self.now });
+        let mut effects = Vec::new();
+        let now = Now { monotonic: Instant(self.now), wall_clock_us: WALL_CLOCK_US + self.now };
         let request = ClientRequest::Status;
         self.replica.lock_shard(0).step(
             now,
@@ -326,8 +327,9 @@ impl Harness {
     /// Returns the signed position that a peer stores after receiving `heartbeat`, advanced by `more`
     /// batches.
     pub(crate) fn signed_position(&self, heartbeat: &Heartbeat, more: u64) -> SignedPosition {
-        let (timeline, sequence, boot) =
-            (heartbeat.log_position.timeline, heartbeat.log_position.sequence + more, heartbeat.boot);
+        let timeline = heartbeat.log_position.timeline;
+        let sequence = heartbeat.log_position.sequence + more;
+        let boot = heartbeat.boot;
         let mut bytes = b"standing".to_vec();
         [LOCAL_ID.0, timeline, sequence, boot].iter().for_each(|number| bytes.extend(number.to_le_bytes()));
         SignedPosition {
@@ -586,7 +588,9 @@ impl Harness {
     }
 
     pub(crate) fn write_at(&mut self, durability: Durability, from: NodeId, dot: Dot, read: Context) {
-        let (header, position, object) = (self.header(), ReplicaPosition::default(), tombstone(dot, &read));
+        let header = self.header();
+        let position = ReplicaPosition::default();
+        let object = tombstone(dot, &read);
         let write = Write { header, key: key(), position, durability, dot, object };
         self.step(Input::Message { from, id: RequestId(77), message: PeerMessage::Write(write) });
     }
@@ -594,7 +598,8 @@ impl Harness {
     /// Delivers a read repair, which no client is waiting for.
     pub(crate) fn repair_from(&mut self, from: NodeId, dot: Dot) {
         let header = self.header();
-        let (position, object) = (ReplicaPosition::default(), tombstone(dot, &Context::new()));
+        let position = ReplicaPosition::default();
+        let object = tombstone(dot, &Context::new());
         let repair = Repair { header, key: key(), position, object };
         self.step(Input::Message { from, id: RequestId(78), message: PeerMessage::Repair(repair) });
     }
@@ -805,7 +810,8 @@ impl Harness {
     /// Delivers a value write from a remote coordinator.
     pub(crate) fn value_from(&mut self, from: NodeId, dot: Dot) {
         let object = crate::peers::value(dot).encode().into();
-        let (header, position) = (self.header(), ReplicaPosition::default());
+        let header = self.header();
+        let position = ReplicaPosition::default();
         let write = Write { header, key: key(), position, durability: Durability::Synced, dot, object };
         self.step(Input::Message { from, id: RequestId(77), message: PeerMessage::Write(write) });
     }
@@ -817,7 +823,8 @@ impl Harness {
     /// Sends a client request that sets a bucket's `max_siblings` property.
     pub(crate) fn set_max_siblings(&mut self, request_id: u64, bucket: &str, max_siblings: u32) {
         let patch = PropertiesPatch { max_siblings: Some(max_siblings), ..PropertiesPatch::default() };
-        let (scope, change) = (Self::scope(bucket), PropertiesChange::Set(patch));
+        let scope = Self::scope(bucket);
+        let change = PropertiesChange::Set(patch);
         let request = ClientRequest::SetProperties { scope, change, timeout_ms: 1_000 };
         self.step(Input::Client { request_id: ClientRequestId(request_id), request });
     }

@@ -44,7 +44,8 @@ impl Harness {
         replica_index: u8,
         (dot, object): (Dot, Bytes),
     ) {
-        let (header, position) = (self.header_for(key), ReplicaPosition { set: 0, index: replica_index });
+        let header = self.header_for(key);
+        let position = ReplicaPosition { set: 0, index: replica_index };
         let write = Write { header, key: key.clone(), position, durability: Durability::Synced, dot, object };
         self.step(Input::Message { from: B, id: RequestId(7), message: PeerMessage::Write(write) });
     }
@@ -255,12 +256,14 @@ fn recovery_waits_only_for_hints_older_than_data_loss() {
     let mut harness = harness(8);
     let key = harness.foreign_key();
     let owners = harness.owners_of(&key);
-    let (owner, recovering_node) = (owners[0], owners[1]);
+    let owner = owners[0];
+    let recovering_node = owners[1];
     harness.step(Input::PeerUp(recovering_node));
     harness.receive_fallback_write(&key, 0, version(1, "x"));
     harness.commit_all();
     harness.now += SECOND;
-    let (properties, wall_clock_us) = (harness.properties_digest(), WALL_CLOCK_US + harness.now);
+    let properties = harness.properties_digest();
+    let wall_clock_us = WALL_CLOCK_US + harness.now;
     let heartbeat = Heartbeat { properties, wall_clock_us, boot: 99, process: 99, ..default_heartbeat() };
     harness.step(Input::Message {
         from: recovering_node,
@@ -443,7 +446,8 @@ fn fallback_coordinates_put_if_no_owner_is_reachable() {
     assert_eq!(fallbacks.iter().map(|(.., write)| write.position.index).collect::<Vec<_>>(), [1, 2]);
     assert!(owners.iter().all(|owner| writes_to(*owner) == 1), "the write is also sent to the owners");
     harness.commit_all();
-    let (to, id) = (fallbacks[0].0, fallbacks[0].1);
+    let to = fallbacks[0].0;
+    let id = fallbacks[0].1;
     harness.acknowledge(to, id, ReplicaStatus::DoneSynced);
     let Response::Put(Ok(stored)) = harness.take_response() else { panic!("the put should succeed") };
     assert_eq!((stored.receipt.acks, stored.receipt.primaries, stored.receipt.fallbacks), (2, 0, 2));

@@ -53,7 +53,8 @@ impl Harness {
         let mut peer = harness(3);
         peer.connect();
         for (number, change) in (1..).zip(changes) {
-            let (scope, change) = (Scope::index(&index_name(key)), change.clone());
+            let scope = Scope::index(&index_name(key));
+            let change = change.clone();
             let request = ClientRequest::SetProperties { scope, change, timeout_ms: 1_000 };
             peer.step(Input::Client { request_id: ClientRequestId(number), request });
             peer.commit_all();
@@ -142,7 +143,8 @@ impl Harness {
     fn restart_with_index(&self, disk: StoredState) -> Self {
         let mut harness =
             start_with_config(Config { scrub_interval_us: u64::MAX / 2, ..config(3, LIMITS) }, disk);
-        (harness.objects, harness.index_rows) = (self.objects.clone(), self.index_rows.clone());
+        harness.objects = self.objects.clone();
+        harness.index_rows = self.index_rows.clone();
         harness.verify_startup();
         harness
     }
@@ -151,7 +153,8 @@ impl Harness {
 /// The value that this replica hides can be the result of a merge with another replica, which has deleted the other one.
 #[test]
 pub(crate) fn hidden_value_has_row() {
-    let (mut harness, key) = (harness(3), Key::new("lww", "b", "k").expect("valid parts"));
+    let mut harness = harness(3);
+    let key = Key::new("lww", "b", "k").expect("valid parts");
     harness.change_index(&key, &[create("a")]);
     harness.store(key.clone(), document(1, "x"));
     harness.store(key, document(2, "y"));
@@ -194,7 +197,8 @@ pub(crate) fn hint_does_not_affect_rows() {
     transfer_away(&mut harness, partition);
     let epoch = harness.replica.layout().epoch(partition);
     let (dot, object) = version(1, r#"{"a":"x"}"#);
-    let (header, position) = (RequestHeader { epoch, ..harness.header() }, ReplicaPosition::default());
+    let header = RequestHeader { epoch, ..harness.header() };
+    let position = ReplicaPosition::default();
     let write = gramme_wire::peer::Write {
         header,
         key: key(),
@@ -268,7 +272,8 @@ pub(crate) fn build_resumes_after_crash_and_repeats_one_page() {
     (1..=KEYS).for_each(|number| harness.store(numbered(number), document(number, "x")));
     harness.held_reads = Some(Vec::new());
     harness.change_index(&key(), &[create("a")]);
-    let (mut rows_written, mut crashes) = (0, 0);
+    let mut rows_written = 0;
+    let mut crashes = 0;
     while harness.scan_index().is_err() {
         harness.finish_background_work();
         harness.held_reads.replace(Vec::new()).into_iter().flatten().for_each(|result| harness.step(result));
@@ -381,11 +386,12 @@ pub(crate) fn scan_fails_if_build_finishes_meanwhile() {
     harness.finish_background_work();
     let build = harness.held_reads.replace(Vec::new());
     harness.request_rows();
-    let (scan, replies) =
-        (std::mem::replace(&mut harness.held_reads, build), std::mem::take(&mut harness.sent));
+    let scan = std::mem::replace(&mut harness.held_reads, build);
+    let replies = std::mem::take(&mut harness.sent);
     harness.release_reads();
     harness.finish_background_work();
-    (harness.held_reads, harness.sent) = (scan, replies);
+    harness.held_reads = scan;
+    harness.sent = replies;
     harness.release_reads();
     assert_eq!(harness.take_rows(), Err(ReplicaStatus::IndexBuilding));
 }
@@ -422,14 +428,13 @@ fn query_asks_each_member_or_owner_once() {
         [(6, 1, false), (6, 16, false), (12, 1, false), (12, 16, false), (12, 16, true)]
     {
         let layout = plan(&PlanRequest::new(&members, 3, depth)).expect("a plan").layout;
-        let (mut before, key) = (
-            start_with_layout(layout.clone(), StoredState::default()),
-            Key::new("grouped", "b", "g/k").expect("valid parts"),
-        );
+        let mut before = start_with_layout(layout.clone(), StoredState::default());
+        let key = Key::new("grouped", "b", "g/k").expect("valid parts");
         let PropertiesChange::CreateIndex(definition) = create("a") else { unreachable!() };
         before
             .change_index(&key, &[PropertiesChange::CreateIndex(Definition { is_per_group, ..definition })]);
-        let (now, mut effects) = (Now { monotonic: Instant(0), wall_clock_us: WALL_CLOCK_US }, Vec::new());
+        let now = Now { monotonic: Instant(0), wall_clock_us: WALL_CLOCK_US };
+        let mut effects = Vec::new();
         let config = Config { layout, shard_count, ..config(5, LIMITS) };
         let replica =
             Replica::start(config, before.disk.clone(), [1; 32], now, &mut effects).expect("a replica");
@@ -455,7 +460,8 @@ fn query_asks_each_member_or_owner_once() {
 }
 
 fn declare_at(harness: &mut Harness, name: &str) {
-    let (scope, change) = (Scope::index(&IndexName::new("default", "b", name).expect("a name")), create("a"));
+    let scope = Scope::index(&IndexName::new("default", "b", name).expect("a name"));
+    let change = create("a");
     let request = ClientRequest::SetProperties { scope, change, timeout_ms: 1_000 };
     harness.step(Input::Client { request_id: ClientRequestId(1), request });
 }

@@ -197,7 +197,8 @@ fn full_sync_stops_after_former_owner_drops_data() {
     let header = RequestHeader { partition, ..harness.header() };
     let message = PeerMessage::Drain(gramme_wire::peer::Drain { header });
     harness.step(Input::Message { from: former, id: RequestId(9), message });
-    let (mut request_times, mut failed) = (Vec::new(), 0);
+    let mut request_times = Vec::new();
+    let mut failed = 0;
     // The former owner no longer reports the partition.
     harness.drive(600_000_000, |harness, to, message| match message {
         PeerMessage::Roots(roots) if to == former => {
@@ -235,9 +236,11 @@ fn full_sync_aborts_when_partition_is_dropped() {
     use gramme_wire::peer::*;
     let mut harness = harness(4);
     harness.connect();
-    let (partition, late_key) = (harness.partition(), harness.key_in_other_leaf());
+    let partition = harness.partition();
+    let late_key = harness.key_in_other_leaf();
     let rest: Vec<NodeId> = [2, 3, 4].map(NodeId).to_vec();
-    let (first, second) = (Dot::new(Actor(50), 1), Dot::new(Actor(50), 2));
+    let first = Dot::new(Actor(50), 1);
+    let second = Dot::new(Actor(50), 2);
     let leaves_of = |key: &gramme_object::Key| leaf_of(key, partition);
     let other = RangeDigest { count: 9, sum: 1 };
     let mut held: Option<(NodeId, RequestId, u64)> = None;
@@ -384,7 +387,8 @@ fn full_sync_of_dropped_partition_does_not_affect_later_sync() {
     };
     // Advances time, and returns the full syncs that start. Their requests remain unanswered.
     let run = |harness: &mut Harness| {
-        let (deadline, mut syncs) = (harness.now + 2 * SECOND, Vec::new());
+        let deadline = harness.now + 2 * SECOND;
+        let mut syncs = Vec::new();
         (2..=4).for_each(|node| harness.receive_heartbeat(NodeId(node), None, WALL_CLOCK_US + harness.now));
         while harness.now < deadline {
             harness.now = harness.timer.clamp(harness.now + 1, harness.now + SECOND / 10);
@@ -471,7 +475,8 @@ fn actor_epochs_increase_across_disk_loss() {
         });
         epoch_start.expect("a reply")
     };
-    let (old, heartbeat) = (epoch_start(&mut before), before.sent_heartbeat(B));
+    let old = epoch_start(&mut before);
+    let heartbeat = before.sent_heartbeat(B);
     let mut after = start_harness(8, StoredState::default(), LIMITS);
     after.receive_heartbeat(B, Some(before.signed_position(&heartbeat, 100)), WALL_CLOCK_US);
     after.receive_layout(B, gramme_ring::Layout::clone(&before.replica.layout()));
@@ -538,7 +543,8 @@ fn layout_is_reported_only_after_it_is_durable() {
             _ => None,
         })
     };
-    let (before, partition) = (harness.replica.layout().id(), harness.partition());
+    let before = harness.replica.layout().id();
+    let partition = harness.partition();
     let next = harness.layout_with_rotated_owners(partition);
     let after = next.id();
     harness.receive_layout(B, next);
@@ -676,7 +682,8 @@ fn transfer_from_b(
     leaves: u32,
     mut range: impl FnMut() -> Option<ReplicaStatus>,
 ) {
-    let (partition, other) = (harness.partition(), RangeDigest { count: 9, sum: 1 });
+    let partition = harness.partition();
+    let other = RangeDigest { count: 9, sum: 1 };
     harness.drive(micros, |harness, to, message| {
         Some(match message {
             PeerMessage::Roots(roots) => {
@@ -794,7 +801,8 @@ fn transfer_retries_sole_source_after_read_error() {
 #[test]
 fn owner_quorum_is_counted_over_larger_n_while_n_changes() {
     let mut harness = harness(4);
-    let (partition, layout) = (harness.partition(), gramme_ring::Layout::clone(&harness.replica.layout()));
+    let partition = harness.partition();
+    let layout = gramme_ring::Layout::clone(&harness.replica.layout());
     let other = (2..=4).map(NodeId).find(|node| !layout.is_any_owner(partition, *node)).expect("one");
     harness.step(Input::PeerUp(other));
     let changes = vec![(partition.prefix, PartitionChange::Start(vec![LOCAL_ID]))];
@@ -818,7 +826,8 @@ fn owner_quorum_is_counted_over_larger_n_while_n_changes() {
 fn owner_set_without_coordinator_needs_own_synced_replica() {
     let mut harness = harness(4);
     let patch = PropertiesPatch { durability: Some(BucketDurability::OneOfN), ..PropertiesPatch::default() };
-    let (scope, change) = (Harness::scope("b"), PropertiesChange::Set(patch));
+    let scope = Harness::scope("b");
+    let change = PropertiesChange::Set(patch);
     let request = ClientRequest::SetProperties { scope, change, timeout_ms: 1_000 };
     harness.step(Input::Client { request_id: ClientRequestId(1), request });
     harness.commit_all();
@@ -845,8 +854,8 @@ fn layout_omitting_known_member_is_rejected() {
     let alone = gramme_ring::Layout::clone(&crate::harness::harness(1).replica.layout());
     let alone =
         (0..5).fold(alone, |alone, _| alone.apply(&alone.empty_delta()).expect("the delta should apply"));
-    let (mut effects, now) =
-        (Vec::new(), Now { monotonic: Instant(harness.now), wall_clock_us: WALL_CLOCK_US });
+    let mut effects = Vec::new();
+    let now = Now { monotonic: Instant(harness.now), wall_clock_us: WALL_CLOCK_US };
     let message = PeerMessage::NewLayout(Box::new(NewLayout { layout: alone }));
     harness.replica.lock_shard(0).step(
         now,

@@ -119,7 +119,8 @@ fn deletes_are_accepted_while_disk_is_nearly_full() {
 /// Returns the status with which a node under `pressure` answers a write, a read repair and a hint that replace
 /// a value of 1,000 bytes with one of `bytes` bytes.
 fn overwrite_statuses(pressure: DiskPressure, bytes: usize) -> [ReplicaStatus; 3] {
-    let (first, dot) = (Dot::new(Actor(2), 1), Dot::new(Actor(2), 2));
+    let first = Dot::new(Actor(2), 1);
+    let dot = Dot::new(Actor(2), 2);
     let version = |read: &Context, dot: Dot, bytes: usize| {
         let sibling = crate::peers::value(dot).siblings()[0].1.clone();
         let content = Some(Content::from_body(&vec![7; bytes]));
@@ -129,14 +130,16 @@ fn overwrite_statuses(pressure: DiskPressure, bytes: usize) -> [ReplicaStatus; 3
     let new = Bytes::from(version(old.context(), dot, bytes).encode());
     [0, 1, 2].map(|kind| {
         let mut harness = harness(3);
-        let (header, position) = (harness.header(), ReplicaPosition::default());
+        let header = harness.header();
+        let position = ReplicaPosition::default();
         let repair =
             |object| PeerMessage::Repair(Repair { header: header.clone(), key: key(), position, object });
         harness.step(Input::Message { from: B, id: RequestId(77), message: repair(old.encode().into()) });
         harness.commit_all();
         harness.step(Input::DiskPressure(pressure));
         harness.sent.clear();
-        let (object, durability) = (new.clone(), Durability::Synced);
+        let object = new.clone();
+        let durability = Durability::Synced;
         let message = match kind {
             0 => PeerMessage::Write(Write { header, key: key(), position, durability, dot, object }),
             1 => repair(object),
@@ -251,7 +254,8 @@ fn overwriting_one_key_does_not_evict_others_from_cache() {
     harness.commit_all();
     harness.sent.clear();
     let other = Key::new("default", "b", "other").expect("valid parts");
-    let (value, mut context) = ("v".repeat(100_000), Bytes::new());
+    let value = "v".repeat(100_000);
+    let mut context = Bytes::new();
     for request_id in 2..40 {
         harness.replies.clear();
         harness
@@ -350,8 +354,9 @@ fn stats_count_keys_and_object_bytes() {
 fn read_reply_lists_superseded_dots() {
     let mut harness = start_harness(3, StoredState::default(), Limits { cache_bytes: 0, ..LIMITS });
     harness.verify_startup();
-    let (superseded_dot, live, unseen) =
-        (Dot::new(Actor(2), 1), Dot::new(Actor(2), 2), Dot::new(Actor(2), 3));
+    let superseded_dot = Dot::new(Actor(2), 1);
+    let live = Dot::new(Actor(2), 2);
+    let unseen = Dot::new(Actor(2), 3);
     let superseded = |harness: &mut Harness| {
         harness.sent.clear();
         let read = Read {

@@ -146,8 +146,10 @@ fn assert_listed(pages: &[KeysPage], rows: &[(Key, Bytes)]) {
 
 #[test]
 fn listing_returns_only_keys_of_requested_bucket_or_type() {
-    let (mut local, mut peer) = (connected(3), connected(3));
-    let (ours, others) = (rows_of("b", 7, 200), rows_of("c", 8, 7));
+    let mut local = connected(3);
+    let mut peer = connected(3);
+    let ours = rows_of("b", 7, 200);
+    let others = rows_of("c", 8, 7);
     let all = [ours.clone(), others.clone()].concat();
     local.store_rows(all.clone());
     peer.store_rows(all.clone());
@@ -163,8 +165,10 @@ fn listing_returns_only_keys_of_requested_bucket_or_type() {
 /// A node that missed writes and deletes, for example during a restart, lists what the quorum has.
 #[test]
 fn stale_node_lists_missed_writes_and_omits_missed_deletes() {
-    let (mut local, mut peer) = (connected(3), connected(3));
-    let (missed, deleted) = (rows_of("b", 7, 60), rows_of("c", 8, 20));
+    let mut local = connected(3);
+    let mut peer = connected(3);
+    let missed = rows_of("b", 7, 60);
+    let deleted = rows_of("c", 8, 20);
     local.store_rows(deleted.clone());
     peer.store_rows([missed.clone(), deleted.clone(), deletes_of(&deleted, 8)].concat());
     assert_listed(&local.list_all(&mut peer, None), &missed);
@@ -172,7 +176,8 @@ fn stale_node_lists_missed_writes_and_omits_missed_deletes() {
 
 #[test]
 fn deleted_keys_are_not_listed() {
-    let (mut local, mut peer) = (connected(3), connected(3));
+    let mut local = connected(3);
+    let mut peer = connected(3);
     let rows = rows_of("b", 7, 20);
     local.store_rows([rows.clone(), deletes_of(&rows, 7)].concat());
     peer.store_rows([rows.clone(), deletes_of(&rows[..10], 7)].concat());
@@ -251,7 +256,9 @@ fn empty_bucket_takes_one_request_per_peer_and_no_scan() {
 
 #[test]
 fn restarted_node_reads_other_buckets_only_once() {
-    let (mut before, mut peer, rows) = (connected(3), connected(3), rows_of("c", 7, 30));
+    let mut before = connected(3);
+    let mut peer = connected(3);
+    let rows = rows_of("c", 7, 30);
     before.store_rows(rows.clone());
     peer.store_rows(rows.clone());
     let mut local = start_harness(3, before.disk.clone(), LIMITS);

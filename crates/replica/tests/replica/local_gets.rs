@@ -97,7 +97,8 @@ fn found(harness: &mut Harness) -> GetResult {
 fn equal_digest_confirms_get() {
     let mut harness = owner(0);
     get(&mut harness);
-    let ((id, _), digest) = (take_request(&mut harness), own_digest(&mut harness));
+    let (id, _) = take_request(&mut harness);
+    let digest = own_digest(&mut harness);
     assert!(harness.replies.is_empty() && answer_reads(&mut harness).is_empty());
     reply(&mut harness, id, 0, vec![digest]);
     assert_eq!(found(&mut harness).owners, 2);
@@ -118,7 +119,8 @@ pub(crate) fn later_gets_share_next_round_trip() {
     let mut harness = owner(0);
     get_with(&mut harness, Quorum::Majority);
     (0..4).for_each(|_| get(&mut harness));
-    let ((first, keys), digest) = (take_request(&mut harness), own_digest(&mut harness));
+    let (first, keys) = take_request(&mut harness);
+    let digest = own_digest(&mut harness);
     assert_eq!(keys, 2, "gets that arrive together share a request");
     reply(&mut harness, first, 0, vec![digest; 2]);
     assert_eq!(harness.replies.drain(..).count(), 2);
@@ -181,7 +183,8 @@ fn confirmation_is_ignored_after_data_loss_or_new_layout() {
     for event in [Harness::lose_data, change_layout] {
         let mut harness = owner(0);
         get(&mut harness);
-        let ((id, _), digest) = (take_request(&mut harness), own_digest(&mut harness));
+        let (id, _) = take_request(&mut harness);
+        let digest = own_digest(&mut harness);
         event(&mut harness);
         reply(&mut harness, id, 0, vec![digest]);
         assert_eq!(harness.replica.stats().gets_served_locally, 0);
@@ -212,7 +215,8 @@ pub(crate) fn staged_key_or_distant_peer_needs_quorum_read() {
 /// The other owner may still have the value, under the same digest.
 #[test]
 fn purged_crdt_value_needs_quorum_read() {
-    let (mut harness, mut purged) = (owner(0), Object::new());
+    let mut harness = owner(0);
+    let mut purged = Object::new();
     let expired = Sibling { content: None, expires_at_ms: Some(1), ..stored().siblings()[0].1.clone() };
     purged.versions_mut().put(&Context::new(), Dot::new(Actor(8), 1), expired);
     let header = RequestHeader { partition: harness.partition_of(&crdt_key()), ..harness.header() };
@@ -234,7 +238,8 @@ fn digests_do_not_end_avoidance_of_peer_with_hung_disk() {
     assert!(matches!(harness.sent.pop(), Some((B, _, PeerMessage::Read(_)))));
     harness.now += 4_900;
     get(&mut harness);
-    let ((id, _), digest) = (take_request(&mut harness), own_digest(&mut harness));
+    let (id, _) = take_request(&mut harness);
+    let digest = own_digest(&mut harness);
     harness.now += 100;
     harness.step(Input::Timer);
     reply(&mut harness, id, 0, vec![digest]);

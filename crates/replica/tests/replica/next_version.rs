@@ -69,7 +69,8 @@ fn new_features_are_refused_until_cluster_version_is_raised() {
             assert!(matches!(&response, Response::Put(Err(error)) if *error == expected), "{response:?}");
         }
         let patch = PropertiesPatch { test_next: Some(true), ..PropertiesPatch::default() };
-        let (scope, change) = (Harness::scope("b"), PropertiesChange::Set(patch));
+        let scope = Harness::scope("b");
+        let change = PropertiesChange::Set(patch);
         let request = ClientRequest::SetProperties { scope, change, timeout_ms: 1_000 };
         harness.step(Input::Client { request_id: ClientRequestId(2), request });
         let Response::SetProperties(Err(PropertiesError::Invalid(reason))) = harness.take_response() else {

@@ -397,14 +397,17 @@ fn script_patches_fold_that_replaced_its_base() {
 /// An owner has purged a base, and gets it back between its first reply and the dot query.
 #[test]
 fn base_restored_after_first_reply_is_fetched() {
-    let (a, b, c) = (NodeId(1), NodeId(2), NodeId(3));
+    let a = NodeId(1);
+    let b = NodeId(2);
+    let c = NodeId(3);
     let base = Remote::base(&[expire(10)]);
     let extended = base.patch(2, expire(1_000));
     let mut purged = base.state.clone();
     purged.purge_all();
     let dot = Dot::new(Actor(7), 1);
     let other = Remote { dot, state: Object::new() }.write(dot, vec![set("x")], None).state;
-    let (mut get, extras) = (GetFsm::new(&QuorumSets::single(vec![a, b, c], 2), 0), ReplyExtras::default());
+    let mut get = GetFsm::new(&QuorumSets::single(vec![a, b, c], 2), 0);
+    let extras = ReplyExtras::default();
     get.on_reply(c, GetReply::Failed(ReplicaError::Down));
     get.on_reply(a, GetReply::Object(purged.into()));
     assert!(matches!(get.on_reply(b, GetReply::Object(other.clone().into())), GetAction::CheckDots(_)));

@@ -39,10 +39,12 @@ pub(crate) fn seen_up_to(actor: Actor, last: u64) -> SeenSet {
 /// Restarts a node from the disk of `before`, without an object cache. The rows of `corrupt_keys` are dropped
 /// as corrupt.
 pub(crate) fn restarted(before: &Harness, corrupt_keys: &[&Key]) -> Harness {
-    let (mut disk, mut objects) = (before.disk.clone(), before.objects.clone());
+    let mut disk = before.disk.clone();
+    let mut objects = before.objects.clone();
     for key in corrupt_keys {
         let object = Object::decode(&objects.remove(key).expect("a row")).expect("an object");
-        let (partition, digest) = (before.partition_of(key), Some(digest_of(key, &object)));
+        let partition = before.partition_of(key);
+        let digest = Some(digest_of(key, &object));
         let row = disk.partitions.get_mut(&partition).expect("a partition");
         row.total.replace(digest, None);
         row.leaves.entry(leaf_of(key, partition)).or_default().replace(digest, None);
@@ -102,7 +104,8 @@ impl Harness {
         object: &Object,
     ) -> Option<WriteReply> {
         self.sent.clear();
-        let (header, position) = (self.header(), ReplicaPosition::default());
+        let header = self.header();
+        let position = ReplicaPosition::default();
         let repair = Repair { header, key: key.clone(), position, object: object.encode().into() };
         self.step(Input::Message { from, id, message: PeerMessage::Repair(repair) });
         self.commit_all();

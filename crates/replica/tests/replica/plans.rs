@@ -268,8 +268,8 @@ fn slightly_stale_node_receives_deltas_not_full_layout() {
     let new = LayoutDeltas { deltas: vec![step.clone()], digest: other.sent_heartbeat(B).layout_digest };
     // The base layout may differ if the deltas come from a second cluster that started as a copy of this one.
     let foreign = PeerMessage::LayoutDeltas(LayoutDeltas { digest: 1, ..new.clone() });
-    let (mut effects, now) =
-        (Vec::new(), Now { monotonic: Instant(harness.now), wall_clock_us: WALL_CLOCK_US });
+    let mut effects = Vec::new();
+    let now = Now { monotonic: Instant(harness.now), wall_clock_us: WALL_CLOCK_US };
     harness.replica.lock_shard(0).step(
         now,
         Input::Message { from: B, id: RequestId(1), message: foreign },

@@ -108,7 +108,8 @@ fn read_only_bucket_accepts_only_restored_backups() {
     let bucket = String::from_utf8(key().bucket().to_vec()).expect("text");
     let set = |harness: &mut Harness, read_only: bool| {
         let patch = PropertiesPatch { read_only: Some(read_only), ..PropertiesPatch::default() };
-        let (scope, change) = (Harness::scope(&bucket), PropertiesChange::Set(patch));
+        let scope = Harness::scope(&bucket);
+        let change = PropertiesChange::Set(patch);
         let request = ClientRequest::SetProperties { scope, change, timeout_ms: 1_000 };
         harness.step(Input::Client { request_id: ClientRequestId(1), request });
         harness.commit_all();

@@ -283,7 +283,8 @@ fn writes_within_one_millisecond_are_ordered_by_clock() {
     let writes = [("lww", WriteOp::Put(Content::from_body(b"x"))), ("redis", WriteOp::Commands(vec![set]))];
     for (bucket_type, change) in writes {
         let timestamps = [100, 101, 999, 1_000].map(|micros| {
-            let (mut harness, key) = (harness(3), Key::new(bucket_type, "b", "k").expect("valid parts"));
+            let mut harness = harness(3);
+            let key = Key::new(bucket_type, "b", "k").expect("valid parts");
             harness.now = harness.now.next_multiple_of(1_000) + micros;
             harness.put(1, ClientPut { key, change: change.clone(), ..client_put("x") });
             let (_, _, write) = harness.take_writes().pop().expect("a write");
@@ -324,7 +325,8 @@ fn timestamps_stay_monotonic_when_clock_goes_back() {
     let dot = Dot::new(Actor(5), 1);
     let object = Object::from_write(&Context::new(), dot, sibling).encode().into();
     let partition = harness.replica.layout().partition_of(PARTITIONER.hash(key.as_bytes()));
-    let (header, position) = (RequestHeader { partition, ..harness.header() }, ReplicaPosition::default());
+    let header = RequestHeader { partition, ..harness.header() };
+    let position = ReplicaPosition::default();
     let write = Write { header, key, position, durability: Durability::Synced, dot, object };
     harness.step(Input::Message { from: B, id: RequestId(9), message: PeerMessage::Write(write) });
     harness.commit_all();

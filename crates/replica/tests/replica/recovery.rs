@@ -27,10 +27,11 @@ pub(crate) fn recovering_harness() -> Harness {
 
 impl Harness {
     pub(crate) fn receive_hint_targets(&mut self, from: NodeId, keeps_for: &[NodeId]) {
-        let (properties, acked_boot, hint_targets) =
-            (self.properties_digest(), self.replica.boot(), keeps_for.to_vec());
-        let (acked_data_loss_count, wall_clock_us) =
-            (self.replica.stats().data_loss_events, WALL_CLOCK_US + self.now);
+        let properties = self.properties_digest();
+        let acked_boot = self.replica.boot();
+        let hint_targets = keeps_for.to_vec();
+        let acked_data_loss_count = self.replica.stats().data_loss_events;
+        let wall_clock_us = WALL_CLOCK_US + self.now;
         let heartbeat = Heartbeat {
             properties,
             acked_boot,
@@ -175,7 +176,8 @@ fn recovery_ends_only_after_missing_rows_are_durable() {
         [B, C].into_iter().for_each(|node| harness.receive_hint_targets(node, &[]));
         let requests = harness.collect_roots_requests(3 * SECOND);
         harness.reply_roots(requests[1], Vec::new());
-        let (partition, sum) = (harness.partition(), RangeDigest { count: 1, sum: 5 });
+        let partition = harness.partition();
+        let sum = RangeDigest { count: 1, sum: 5 };
         harness.reply_roots(requests[0], vec![(partition, sum)]);
         assert_eq!(harness.recovering_partitions(), 1, "the remaining partitions are in sync");
         let number = gramme_merkle::leaf_of(PARTITIONER.hash(key().as_bytes()).0 << partition.depth, 6);

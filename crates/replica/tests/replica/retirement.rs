@@ -28,14 +28,17 @@ fn seen_set_with_earlier_disk_id_is_not_merged() {
     let t = Dot::new(Actor(2), 1);
     harness.write_from(B, t, Context::new());
     harness.commit_all();
-    let (partition, other) = (harness.partition(), harness.key_in_other_leaf());
+    let partition = harness.partition();
+    let other = harness.key_in_other_leaf();
     // B and C have this version, and together reached W = 2.
     let d = Dot::new(Actor(9), 1);
     harness.sent.clear();
     harness.drive(20 * SECOND, |harness, to, message| match message {
         // C responds, but without a seen-set.
         PeerMessage::Roots(_) if to != B => {
-            let (roots, ineligible, seen) = (Vec::new(), Vec::new(), Vec::new());
+            let roots = Vec::new();
+            let ineligible = Vec::new();
+            let seen = Vec::new();
             Some(PeerMessage::RootsReply(RootsReply {
                 is_same: true,
                 roots,
@@ -98,7 +101,8 @@ fn seen_set_with_earlier_disk_id_is_not_merged() {
 
 fn retire_reply(message: &PeerMessage) -> Option<PeerMessage> {
     let PeerMessage::RetireActors(RetireActors { .. }) = message else { return None };
-    let (active, has_pending_handoff) = (Vec::new(), false);
+    let active = Vec::new();
+    let has_pending_handoff = false;
     Some(PeerMessage::RetireActorsReply(RetireActorsReply {
         header: header(ReplicaStatus::DoneSynced),
         active,
@@ -135,7 +139,8 @@ fn data_loss_restarts_actor_retirement() {
     // A late write of the dead actor reaches this node through B before the actor is retired.
     harness.state_from(B, RequestId(400), &other, &value(x));
     assert!(harness.objects.contains_key(&other));
-    let (mut final_seen, mut b_full_syncs) = (false, 0);
+    let mut final_seen = false;
+    let mut b_full_syncs = 0;
     harness.drive(30 * SECOND, |_, to, message| {
         if let PeerMessage::RetireActors(close) = message {
             final_seen |= close.commit;
@@ -360,7 +365,9 @@ fn members_that_know_different_timelines_do_not_retire_actors() {
     });
     assert_eq!(sent, [(B, known), (C, known)]);
 
-    let (header, actors, local) = (harness.header(), vec![dead.actor], NodeId(1));
+    let header = harness.header();
+    let actors = vec![dead.actor];
+    let local = NodeId(1);
     for (node, timeline, active) in [(C, known, &[][..]), (C, known + 1, &actors), (local, known, &actors)] {
         let timelines = vec![(node, timeline)];
         let request =
@@ -520,7 +527,8 @@ fn retire_request_for_unknown_partition_stores_nothing() {
 fn live_actor_does_not_block_retirement_of_dead_actors() {
     let mut harness = harness(3);
     harness.connect();
-    let (dead, live) = (Dot::new(Actor(77), 5), Dot::new(Actor(78), 5));
+    let dead = Dot::new(Actor(77), 5);
+    let live = Dot::new(Actor(78), 5);
     for dot in [dead, live] {
         let mut read = Context::new();
         read.advance(dot.actor, dot.counter);
@@ -560,7 +568,8 @@ fn gap_in_live_actor_triggers_drain_requests_to_owners() {
     let mut requests = BTreeSet::new();
     harness.drive(600 * SECOND, |_, to, message| match message {
         PeerMessage::RetireActors(close) => {
-            let (header, active) = (header(ReplicaStatus::DoneSynced), close.actors.clone());
+            let header = header(ReplicaStatus::DoneSynced);
+            let active = close.actors.clone();
             Some(PeerMessage::RetireActorsReply(RetireActorsReply {
                 header,
                 active,
@@ -618,8 +627,8 @@ fn tombstone_gc_reaches_every_partition_despite_many_deletes() {
             _ => None,
         });
     }
-    let (reclaimed, waiting) =
-        (harness.replica.stats().gc_keys_collected, harness.replica.stats().gc_keys_pending);
+    let reclaimed = harness.replica.stats().gc_keys_collected;
+    let waiting = harness.replica.stats().gc_keys_pending;
     assert!(
         !harness.objects.contains_key(&one),
         "not collected after two minutes; {reclaimed} collected, {waiting} pending"
@@ -635,7 +644,9 @@ fn seen_set_is_not_merged_if_version_arrived_from_other_peer() {
     for is_late in [false, true] {
         let mut harness = harness(3);
         harness.connect();
-        let (first, late, other) = (Dot::new(Actor(2), 1), Dot::new(Actor(9), 1), Dot::new(Actor(9), 2));
+        let first = Dot::new(Actor(2), 1);
+        let late = Dot::new(Actor(9), 1);
+        let other = Dot::new(Actor(9), 2);
         // Recovery makes the next exchange a full sync.
         harness.lose_data();
         harness.value_from(B, first);
@@ -662,7 +673,8 @@ fn seen_set_is_not_merged_if_version_arrived_from_other_peer() {
             epoch: Default::default(),
             ballots: Default::default(),
         }];
-        let (roots, ineligible) = (Vec::new(), Vec::new());
+        let roots = Vec::new();
+        let ineligible = Vec::new();
         let reply = RootsReply { is_same: true, roots, ineligible, seen, fenced: LayoutId::new(1, 1) };
         harness.step(Input::Message { from: B, id, message: PeerMessage::RootsReply(reply) });
         harness.commit_all();

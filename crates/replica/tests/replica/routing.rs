@@ -74,10 +74,13 @@ impl Owner {
 
     /// Delivers an increment that `from` has forwarded for `owner` to coordinate.
     fn receive_forward(&mut self, from: NodeId, owner: NodeId) {
-        let (key, mutation) = (self.key.clone(), Mutation::new(WriteOp::Commands(vec![INCREMENT])));
+        let key = self.key.clone();
+        let mutation = Mutation::new(WriteOp::Commands(vec![INCREMENT]));
         let read_options = GetOptions { r: Quorum::One, ..GetOptions::default() };
         let put = Put { key, mutation, options: options(), read_options };
-        let (header, request, timestamp) = (self.header(), self.now, Timestamp(0));
+        let header = self.header();
+        let request = self.now;
+        let timestamp = Timestamp(0);
         let forward =
             Forward { header, origin: from.0, boot: 1, request, timestamp, owner, skipped: Vec::new(), put };
         self.step(Input::Message {
@@ -214,7 +217,10 @@ fn put_goes_through_peer_that_reaches_first_owner() {
 #[test]
 fn relay_passes_put_and_rejection_on() {
     let mut owner = ranked([B, LOCAL_ID, C]);
-    owner.receive(C, |state| (state.unreachable, state.is_asking) = (vec![B], true));
+    owner.receive(C, |state| {
+        state.unreachable = vec![B];
+        state.is_asking = true;
+    });
     assert_eq!(owner.announced[&C].state.relays, [(B, Phase::Serving)]);
     owner.receive_forward(C, B);
     let (to, id) = owner.take_destination();
@@ -227,7 +233,10 @@ fn relay_passes_put_and_rejection_on() {
 fn relay_is_offered_only_after_fresh_response() {
     let mut owner = ranked([B, LOCAL_ID, C]);
     owner.silent_peers.push(B);
-    owner.receive(C, |state| (state.unreachable, state.is_asking) = (vec![B], true));
+    owner.receive(C, |state| {
+        state.unreachable = vec![B];
+        state.is_asking = true;
+    });
     assert_eq!(owner.announced[&C].state.relays, []);
     owner.receive_state(B);
     assert_eq!(owner.announced[&C].state.relays, [(B, Phase::Serving)]);
@@ -281,7 +290,10 @@ fn put_waits_until_stopping_owner_releases_key() {
     owner.receive(B, |state| state.phase = Phase::Stopping);
     owner.start_increment();
     owner.assert_waiting();
-    owner.receive(B, |state| (state.phase, state.claim) = (Phase::Stopping, Claim::Nothing));
+    owner.receive(B, |state| {
+        state.phase = Phase::Stopping;
+        state.claim = Claim::Nothing;
+    });
     assert_eq!(owner.take_later_destination().0, LOCAL_ID);
 }
 
@@ -337,7 +349,10 @@ fn rejected_put_follows_key_to_next_coordinator() {
 #[test]
 fn starting_owner_gets_keys_back_after_running_puts_end() {
     let mut owner = ranked([B, LOCAL_ID, C]);
-    owner.receive(B, |state| (state.phase, state.claim) = (Phase::Starting, Claim::Nothing));
+    owner.receive(B, |state| {
+        state.phase = Phase::Starting;
+        state.claim = Claim::Nothing;
+    });
     owner.start_increment();
     let (_, id) = owner.take_destination();
     owner.receive(B, |_| {});
@@ -428,7 +443,8 @@ fn sent_put_is_not_resent_after_lost_connection() {
 fn put_waits_for_overloaded_owner_until_its_deadline() {
     for order in [[B, C, LOCAL_ID], [B, LOCAL_ID, C]] {
         let mut owner = ranked(order);
-        let (started_at, key) = (owner.now, owner.key.clone());
+        let started_at = owner.now;
+        let key = owner.key.clone();
         owner.put(1, ClientPut { key, ..commands(vec![INCREMENT]) });
         let (to, id) = owner.take_destination();
         owner.step(Input::Undelivered { to, id, busy: true });
@@ -479,7 +495,8 @@ fn slow_load_is_reported_as_overload() {
     let mut harness = with_owners([LOCAL_ID, B, C]);
     harness.blocked_keys.push(crdt_key());
     harness.put(1, commands(vec![INCREMENT]));
-    let (header, object) = (header(ReplicaStatus::DoneSynced), Object::new().encode().into());
+    let header = header(ReplicaStatus::DoneSynced);
+    let object = Object::new().encode().into();
     let message = PeerMessage::ReadReply(ReadReply::new(header, object, None));
     harness.step(Input::Message { from: B, id: harness.last_id("Read"), message });
     harness.now += 1_000_000;
@@ -493,7 +510,10 @@ fn next_owner_waits_for_claim_of_node_with_degraded_disk() {
     owner.receive(B, |state| state.phase = Phase::Degraded);
     owner.start_increment();
     owner.assert_waiting();
-    owner.receive(B, |state| (state.phase, state.claim) = (Phase::Degraded, Claim::Nothing));
+    owner.receive(B, |state| {
+        state.phase = Phase::Degraded;
+        state.claim = Claim::Nothing;
+    });
     assert_eq!(owner.take_later_destination().0, LOCAL_ID);
 }
 
@@ -547,7 +567,8 @@ fn eight_witnesses_from_all_zones_decide_that_member_has_failed() {
 
 #[test]
 fn witness_responds_to_peer_that_is_not_its_own_witness() {
-    let (mut harness, peer) = (in_large_cluster(), NodeId(20));
+    let mut harness = in_large_cluster();
+    let peer = NodeId(20);
     harness.connect();
     [B, C].into_iter().for_each(|node| harness.step(Input::PeerDown(node)));
     let asking = CoordinationState {
@@ -565,7 +586,8 @@ fn witness_responds_to_peer_that_is_not_its_own_witness() {
 /// Two nodes that took each other's responses for questions could exchange them forever.
 #[test]
 fn response_of_former_witness_is_not_answered() {
-    let (mut harness, peer) = (in_large_cluster(), NodeId(20));
+    let mut harness = in_large_cluster();
+    let peer = NodeId(20);
     harness.connect();
     harness.step(Input::PeerDown(B));
     let before = harness.announced[&peer].version;
@@ -579,7 +601,8 @@ fn response_of_former_witness_is_not_answered() {
 
 #[test]
 fn starting_node_asks_serving_peer_although_eight_others_are_connected() {
-    let (mut harness, serving) = (in_large_cluster(), NodeId(20));
+    let mut harness = in_large_cluster();
+    let serving = NodeId(20);
     let relaying = CoordinationState { relays: vec![(B, Phase::Serving)], ..CoordinationState::default() };
     harness.peer_states.insert(serving, relaying);
     (3..=40).for_each(|node| harness.step(Input::PeerUp(NodeId(node))));

@@ -71,10 +71,11 @@ impl Harness {
             strict: None,
         };
         let read: Context = (1..counter).map(|earlier| Dot::new(Actor(2), earlier)).collect();
-        let (key, dot) = (crdt_key(), Dot::new(Actor(2), counter));
+        let key = crdt_key();
+        let dot = Dot::new(Actor(2), counter);
         let header = RequestHeader { partition: self.partition_of(&key), ..self.header() };
-        let (position, object) =
-            (ReplicaPosition::default(), Object::from_write(&read, dot, sibling).encode());
+        let position = ReplicaPosition::default();
+        let object = Object::from_write(&read, dot, sibling).encode();
         let write =
             Write { header, key, position, durability: Durability::Synced, dot, object: object.into() };
         self.step(Input::Message { from: B, id: RequestId(77), message: PeerMessage::Write(write) });

@@ -62,8 +62,8 @@ fn object_bytes_are_corrected_after_lost_row() {
     let mut harness = restarted(&before, &[&key()]);
     harness.drive(65 * SECOND, |_, _, _| None);
     let stats = harness.replica.stats();
-    let (live, stored) =
-        (stats.object_bytes, start_harness(3, harness.disk.clone(), LIMITS).replica.stats().object_bytes);
+    let live = stats.object_bytes;
+    let stored = start_harness(3, harness.disk.clone(), LIMITS).replica.stats().object_bytes;
     assert_eq!((live, stored), (0, 0));
 }
 
@@ -125,7 +125,8 @@ fn busy_leaf_does_not_stop_scrub() {
 fn row_without_versions_is_not_corrupt() {
     let mut harness = harness(3);
     put_row(&mut harness, &key(), &value(Dot::new(Actor(2), 1)).filter_versions(|_| false), RequestId(1));
-    let (first, last) = (PARTITIONER.hash(key().as_bytes()).0, PARTITIONER.hash(key().as_bytes()).0);
+    let first = PARTITIONER.hash(key().as_bytes()).0;
+    let last = PARTITIONER.hash(key().as_bytes()).0;
     harness.sent.clear();
     let range = gramme_wire::peer::CompareRange {
         after: None,
@@ -157,7 +158,8 @@ fn node_stays_ready_while_every_partition_has_quorum() {
     assert!(harness.replica.are_peers_eligible());
     // `is_quorum_eligible` is false if any of a node's partitions is ineligible.
     for node in [B, C] {
-        let (properties, acked_boot) = (harness.properties_digest(), harness.replica.boot());
+        let properties = harness.properties_digest();
+        let acked_boot = harness.replica.boot();
         let ineligible = vec![PartitionId { prefix: node.0 as u32, depth: 3 }];
         let heartbeat = gramme_wire::peer::Heartbeat {
             properties,
@@ -180,7 +182,8 @@ fn node_stays_ready_while_every_partition_has_quorum() {
 #[test]
 fn disk_id_changes_after_lost_row() {
     let mut before = harness(3);
-    let (other, d) = (before.key_in_other_leaf(), Dot::new(Actor(9), 1));
+    let other = before.key_in_other_leaf();
+    let d = Dot::new(Actor(9), 1);
     put_row(&mut before, &key(), &value(Dot::new(Actor(2), 1)), RequestId(1));
     put_row(&mut before, &other, &value(d), RequestId(2));
     let mut harness = restarted(&before, &[]);

@@ -59,10 +59,11 @@ fn put_continues_in_correct_half_after_split() {
         harness.step(Input::Message { from, id, message: PeerMessage::WriteReply(reply) });
     }
     assert!(matches!(harness.take_response(), Response::Put(Ok(_))));
-    let (before, number) = (leaves(&mut harness), {
+    let before = leaves(&mut harness);
+    let number = {
         let hash = PARTITIONER.hash(key().as_bytes()).0;
         gramme_merkle::leaf_of(hash << harness.partition().depth, 5)
-    });
+    };
     assert_eq!(before.iter().map(|(leaf, sum)| (*leaf, sum.count)).collect::<Vec<_>>(), [(number, 1)]);
     let objects = harness.objects.clone();
     let mut again = start_harness(3, harness.disk, LIMITS);
@@ -77,12 +78,14 @@ fn put_continues_in_correct_half_after_split() {
 fn request_for_unknown_split_triggers_layout_fetch() {
     let mut harness = harness(3);
     harness.connect();
-    let (old, next) = (harness.header(), split(&harness));
+    let old = harness.header();
+    let next = split(&harness);
     let new = RequestHeader { epoch: next.id(), partition: old.partition.split()[0], ..old.clone() };
     let write = |header| {
         let dot = Dot::new(Actor(7), 1);
         let object = Object::encode(&crate::peers::value(dot)).into();
-        let (position, durability) = (ReplicaPosition::default(), Durability::Synced);
+        let position = ReplicaPosition::default();
+        let durability = Durability::Synced;
         PeerMessage::Write(Write { header, key: key(), position, durability, dot, object })
     };
     harness.sent.clear();
@@ -184,8 +187,8 @@ fn node_is_removed_after_adopting_discarded_split() {
         let forced = harness.replica.layout().force_recover(&[lost].into()).expect("two are left");
         let next = split(&harness);
         harness.receive_layout(B, next);
-        let (mut effects, now) =
-            (Vec::new(), Now { monotonic: Instant(harness.now), wall_clock_us: WALL_CLOCK_US });
+        let mut effects = Vec::new();
+        let now = Now { monotonic: Instant(harness.now), wall_clock_us: WALL_CLOCK_US };
         let message = PeerMessage::NewLayout(Box::new(NewLayout { layout: forced }));
         harness.replica.lock_shard(0).step(
             now,

@@ -42,8 +42,8 @@ fn finish_recovery(harness: &mut Harness) {
 
 /// Delivers a heartbeat in which C reports this node's timeline from ten days ago.
 fn heartbeat_from_old_snapshot(harness: &mut Harness) {
-    let (old, wall) =
-        (position_of_timeline(harness, 1, WALL_CLOCK_US - 10 * DAY), WALL_CLOCK_US + harness.now);
+    let old = position_of_timeline(harness, 1, WALL_CLOCK_US - 10 * DAY);
+    let wall = WALL_CLOCK_US + harness.now;
     harness.receive_heartbeat(C, Some(old), wall);
     harness.commit_all();
 }

@@ -26,7 +26,8 @@ pub(crate) fn take_forward(harness: &mut Harness) -> Option<(NodeId, RequestId, 
 }
 
 fn reject_forward(harness: &mut Harness, from: NodeId, id: RequestId) {
-    let (header, outcome) = (header(ReplicaStatus::Rejected), Err(PutError::Overloaded));
+    let header = header(ReplicaStatus::Rejected);
+    let outcome = Err(PutError::Overloaded);
     let reply = ForwardReply { header, timestamp: Timestamp(0), outcome };
     harness.step(Input::Message { from, id, message: PeerMessage::ForwardReply(Box::new(reply)) });
 }

@@ -106,7 +106,8 @@ fn written(round: u64, base: &Object, command: Command) -> Object {
 }
 
 fn written_at(rank: Rank, base: &Object, command: Command) -> Object {
-    let (mutation, now_ms) = (Mutation::new(WriteOp::Commands(vec![command])), WALL_CLOCK_US / 1_000);
+    let mutation = Mutation::new(WriteOp::Commands(vec![command]));
+    let now_ms = WALL_CLOCK_US / 1_000;
     let write = base
         .begin_strict_write(&mutation, now_ms, 0, 1 << 20, 1 << 20, rank.ballot.round)
         .expect("a valid write");
@@ -239,7 +240,8 @@ impl Owner {
 
     /// Delivers a request of another proposer, without syncing.
     fn request(&mut self, round: u64, write: Option<&Object>) {
-        let (header, key) = (self.node.header(), self.key.clone());
+        let header = self.node.header();
+        let key = self.key.clone();
         let write = write.map(|object| object.encode().into());
         let message =
             PeerMessage::Strict(Box::new(StrictRequest { header, key, ballot: ballot(round), write }));
@@ -360,8 +362,8 @@ fn proposer_promises_before_it_sends() {
     owner.node.blocked_keys.push(owner.key.clone());
     owner.start_increment();
     let proposed = owner.take_request(B).1.ballot;
-    let (seen_set_partitions, shard_range) =
-        (vec![owner.node.partition()], PartitionId { prefix: 0, depth: 0 });
+    let seen_set_partitions = vec![owner.node.partition()];
+    let shard_range = PartitionId { prefix: 0, depth: 0 };
     let message = PeerMessage::Roots(Roots { digest: 0, seen_set_partitions, shard_range });
     owner.node.step(Input::Message { from: B, id: RequestId(9), message });
     owner.sync();
@@ -404,7 +406,8 @@ fn repaired_version_raises_promise() {
 
 #[test]
 fn anti_entropy_withholds_version_that_peer_has_replaced() {
-    let (mut owner, version) = (Owner::new(), counter(5, 100));
+    let mut owner = Owner::new();
+    let version = counter(5, 100);
     assert!(owner.repair(&owner.key.clone(), &version));
     let dot = version.rank().expect("a strict version").dot();
     let reply = crate::bulk_copy::compare_with(&mut owner.node, &owner.key, dot);
@@ -467,7 +470,8 @@ fn read_rewrites_version_of_minority() {
 /// Repair has copied a version to a majority, but C may have one of round 3 that would replace it.
 #[test]
 fn read_rewrites_version_of_older_ballot() {
-    let (mut owner, version) = (Owner::with_promise(), counter(2, 10));
+    let mut owner = Owner::with_promise();
+    let version = counter(2, 10);
     assert!(owner.repair(&owner.key.clone(), &version));
     owner.start_get();
     owner.accept(B, Some(&version));

@@ -67,7 +67,8 @@ fn set_limit(harness: &mut Harness, mib_per_sec: Option<u32>) {
 
 #[test]
 fn operator_limit_reaches_peer_and_survives_restart() {
-    let (mut origin, mut peer) = (harness(3), harness(3));
+    let mut origin = harness(3);
+    let mut peer = harness(3);
     set_limit(&mut origin, Some(0));
     assert!(matches!(origin.take_response(), Response::SetProperties(Err(PropertiesError::Invalid(_)))));
     for (limit, rate) in
@@ -350,10 +351,12 @@ fn compared_digests_are_throttled() {
     let mut harness =
         harness_with_throttle(3, ThrottleConfig { min_rate: 100, max_rate: 100, target_p99: 20_000 });
     slow_gets(&mut harness, 20);
-    let (partition, sum) = (harness.partition(), RangeDigest { count: 1, sum: 7 });
+    let partition = harness.partition();
+    let sum = RangeDigest { count: 1, sum: 7 };
     harness.sent.clear();
     harness.step(Input::PeerUp(B));
-    let (mut digests_at, mut rows_at) = (None, None);
+    let mut digests_at = None;
+    let mut rows_at = None;
     harness.drive(120 * SECOND, |harness, to, message| match message {
         _ if to != B => None,
         PeerMessage::Roots(_) => Some(PeerMessage::RootsReply(RootsReply {

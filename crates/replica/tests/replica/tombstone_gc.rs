@@ -144,7 +144,8 @@ fn tombstone_collected_by_peer_is_not_repaired() {
         assert!(harness.has_row(), "the tombstone is not due for collection yet");
         // The peers do not answer gossip probes, so they are suspect by now.
         harness.connect();
-        let (header, (first, last)) = (harness.header(), harness.partition().range());
+        let header = harness.header();
+        let (first, last) = harness.partition().range();
         let range = CompareRange { header, first, last, after: None, last_key: None, keys: Vec::new() };
         harness.step(Input::Message { from: B, id: RequestId(5), message: PeerMessage::CompareRange(range) });
         harness.commit_all();
@@ -167,7 +168,8 @@ fn late_messages_do_not_undo_delete_after_gc() {
     assert!(!harness.has_row());
     let (rewrite, _) = harness.put_through(client_put("anew"));
     assert_eq!(harness.live(), [rewrite.dot]);
-    let (header, object) = (harness.header(), value.object.clone());
+    let header = harness.header();
+    let object = value.object.clone();
     let hint = Hint { header: header.clone(), key: key(), object: object.clone() };
     let repair = Repair { header, key: key(), position: ReplicaPosition::default(), object };
     harness.sent.clear();
@@ -244,12 +246,15 @@ fn harness_with_superseded_version(by: &Object, disk_pressure: DiskPressure) -> 
     harness.step(Input::DiskPressure(disk_pressure));
     harness.step(Input::PeerUp(B));
     let partition = harness.partition();
-    let (leaf, sum) = (leaf_of(&key(), partition), RangeDigest { count: 9, sum: 1 });
+    let leaf = leaf_of(&key(), partition);
+    let sum = RangeDigest { count: 9, sum: 1 };
     harness.drive(10 * SECOND, |harness, to, message| {
         Some(match message {
             _ if to != B || !harness.live().contains(&value.dot) => return None,
             PeerMessage::Roots(_) => {
-                let (roots, ineligible, seen) = (vec![(partition, sum)], Vec::new(), Vec::new());
+                let roots = vec![(partition, sum)];
+                let ineligible = Vec::new();
+                let seen = Vec::new();
                 PeerMessage::RootsReply(RootsReply {
                     is_same: false,
                     roots,
@@ -264,7 +269,9 @@ fn harness_with_superseded_version(by: &Object, disk_pressure: DiskPressure) -> 
             }
             PeerMessage::CompareRange(range) => {
                 let missing_keys = range.keys.iter().map(|row| row.key.clone()).collect();
-                let (header, objects, through) = (header(status), Vec::new(), range.last);
+                let header = header(status);
+                let objects = Vec::new();
+                let through = range.last;
                 let is_corrupt = false;
                 PeerMessage::CompareRangeReply(CompareRangeReply {
                     last_key: None,
@@ -276,8 +283,9 @@ fn harness_with_superseded_version(by: &Object, disk_pressure: DiskPressure) -> 
                 })
             }
             PeerMessage::Repair(_) => {
-                let (header, position, superseded) =
-                    (header(status), ReplicaPosition::default(), vec![value.dot]);
+                let header = header(status);
+                let position = ReplicaPosition::default();
+                let superseded = vec![value.dot];
                 PeerMessage::WriteReply(WriteReply { header, position, superseded, object: object.clone() })
             }
             _ => return None,
@@ -291,7 +299,8 @@ fn harness_with_superseded_version(by: &Object, disk_pressure: DiskPressure) -> 
 #[test]
 fn version_arriving_during_read_is_not_reported_superseded() {
     let mut harness = harness(3);
-    let (first, second) = (Dot::new(Actor(2), 1), Dot::new(Actor(3), 1));
+    let first = Dot::new(Actor(2), 1);
+    let second = Dot::new(Actor(3), 1);
     harness.write_from(B, first, Context::new());
     let read =
         Read { header: harness.header(), key: key(), omit_above_bytes: 0, extras: dot_query(vec![second]) };
@@ -315,7 +324,9 @@ fn dead_actor_with_missing_dots_is_retired() {
     let (mut harness, dead) = with_gap();
     let mut theirs = SeenSet::new();
     theirs.insert(dead);
-    let (mut prepares, mut commits, mut done) = (0, 0, false);
+    let mut prepares = 0;
+    let mut commits = 0;
+    let mut done = false;
     for _ in 0..200 {
         if done {
             theirs.retire(dead.actor);
@@ -325,9 +336,11 @@ fn dead_actor_with_missing_dots_is_retired() {
             PeerMessage::RetireActors(RetireActors { actors, commit, .. }) => {
                 assert_eq!(*actors, [dead.actor]);
                 assert!(harness.has_row() || commits >= 6, "a write of the actor may still be in flight");
-                (prepares, commits) = (prepares + u32::from(!commit), commits + u32::from(*commit));
+                prepares = prepares + u32::from(!commit);
+                commits = commits + u32::from(*commit);
                 // At first, C still has a pending handoff.
-                let (active, has_pending_handoff) = (Vec::new(), *commit && to == C && commits < 6);
+                let active = Vec::new();
+                let has_pending_handoff = *commit && to == C && commits < 6;
                 Some(PeerMessage::RetireActorsReply(RetireActorsReply {
                     header: header(ReplicaStatus::DoneSynced),
                     active,

@@ -30,8 +30,9 @@ impl Harness {
     }
 
     pub(crate) fn heartbeat_from(&mut self, from: NodeId, heartbeat: Heartbeat) {
-        let (acked_boot, properties, wall_clock_us) =
-            (self.replica.boot(), self.properties_digest(), WALL_CLOCK_US + self.now);
+        let acked_boot = self.replica.boot();
+        let properties = self.properties_digest();
+        let wall_clock_us = WALL_CLOCK_US + self.now;
         let heartbeat =
             Heartbeat { acked_boot, properties, wall_clock_us, echo: Some(self.echo()), ..heartbeat };
         self.step(Input::Message {
@@ -100,7 +101,8 @@ fn removed_node_receives_only_layout() {
     harness.heartbeat_from_b(default_heartbeat());
     harness.unsafe_recover(&LOST).expect("the two survivors can recover");
     harness.commit_all();
-    let (from, id) = (LOST[0], RequestId(7));
+    let from = LOST[0];
+    let id = RequestId(7);
     let header = RequestHeader { epoch: harness.replica.layout().id(), ..harness.header() };
     let message = PeerMessage::Read(Read { header, key: key(), omit_above_bytes: 0, extras: None });
     harness.sent.clear();
@@ -150,8 +152,8 @@ fn node_resumes_voting_if_no_member_has_voted() {
     harness.commit_all();
     let votes = |harness: &mut Harness, senders: &[NodeId], has_not_voted| {
         for _ in 0..5 {
-            let (layout, acked_data_loss_count) =
-                (harness.replica.layout().id(), harness.replica.stats().data_loss_events);
+            let layout = harness.replica.layout().id();
+            let acked_data_loss_count = harness.replica.stats().data_loss_events;
             for node in senders {
                 let heartbeat =
                     Heartbeat { layout, acked_data_loss_count, has_not_voted, ..default_heartbeat() };
@@ -177,8 +179,8 @@ fn unsafe_recovery_restores_previously_lost_votes() {
     harness.step(Input::Client { request_id: ClientRequestId(2), request: ClientRequest::AcceptDataLoss });
     harness.commit_all();
     for waives_lost_votes in [false, true] {
-        let (layout, acked_data_loss_count) =
-            (harness.replica.layout().id(), harness.replica.stats().data_loss_events);
+        let layout = harness.replica.layout().id();
+        let acked_data_loss_count = harness.replica.stats().data_loss_events;
         let lost =
             Heartbeat { layout, acked_data_loss_count, lost_acceptor_state: true, ..default_heartbeat() };
         harness.heartbeat_from(B, lost.clone());
@@ -195,7 +197,8 @@ fn unsafe_recovery_restores_previously_lost_votes() {
 #[test]
 fn conflicting_layouts_with_same_id_block_further_changes() {
     let mut harness = harness(3);
-    let (mut effects, digest) = (Vec::new(), harness.sent_heartbeat(B).layout_digest);
+    let mut effects = Vec::new();
+    let digest = harness.sent_heartbeat(B).layout_digest;
     let mut detects_foreign_layout = |harness: &mut Harness, digest| {
         let message = PeerMessage::Heartbeat(Box::new(Heartbeat {
             layout_digest: digest,

@@ -215,7 +215,8 @@ fn old_node_does_not_start_with_newer_version_in_ring_file_or_store() {
 #[test]
 fn old_node_cannot_be_added() {
     let mut harness = cluster_supporting([NEW; 3]);
-    let (joined, layout) = (NodeId(9), upgraded(&harness.replica.layout()));
+    let joined = NodeId(9);
+    let layout = upgraded(&harness.replica.layout());
     harness.receive_layout(B, layout);
     let request = ClientRequest::AddJoinedNode { node: joined, addresses: vec!["127.0.0.1:9".to_owned()] };
     harness.step(Input::Client { request_id: ClientRequestId(1), request });
@@ -241,8 +242,8 @@ fn node_does_not_adopt_forced_layout_with_lower_version() {
     harness.receive_layout(B, upgraded(&before));
     let layout = before.force_recover(&[C].into()).expect("two members remain");
     let message = PeerMessage::NewLayout(Box::new(NewLayout { layout }));
-    let (mut effects, now) =
-        (Vec::new(), Now { monotonic: Instant(harness.now), wall_clock_us: WALL_CLOCK_US });
+    let mut effects = Vec::new();
+    let now = Now { monotonic: Instant(harness.now), wall_clock_us: WALL_CLOCK_US };
     harness.replica.lock_shard(0).step(
         now,
         Input::Message { from: B, id: RequestId(0), message },
@@ -267,7 +268,8 @@ fn unreadable_delta_is_neither_accepted_nor_replaced() {
 
 #[test]
 fn connected_old_node_without_partitions_blocks_upgrade() {
-    let (mut harness, joined) = (cluster_supporting([NEW; 3]), NodeId(9));
+    let mut harness = cluster_supporting([NEW; 3]);
+    let joined = NodeId(9);
     let request = ClientRequest::AddJoinedNode { node: joined, addresses: vec!["127.0.0.1:9".to_owned()] };
     harness.step(Input::Client { request_id: ClientRequestId(1), request });
     assert_eq!(stage_upgrade(&mut harness), Ok((OLD, NEW)), "an unreachable node does not block the upgrade");

@@ -240,8 +240,8 @@ impl Model {
         if self.is_dead(to) {
             return;
         }
-        let (is_cassandra, early) =
-            (self.violates(Violation::AcceptStaleRequests), self.violates(Violation::AcknowledgeUnsynced));
+        let is_cassandra = self.violates(Violation::AcceptStaleRequests);
+        let early = self.violates(Violation::AcknowledgeUnsynced);
         let assignment = self.decided[epoch].clone();
         let node = self.nodes.get_mut(&to).expect("node exists");
         if node.current.epoch > epoch && !is_cassandra {
@@ -269,8 +269,8 @@ impl Model {
     fn acknowledge(&mut self, from: NodeId) {
         let node = self.nodes.get_mut(&from).expect("node exists");
         for (request, epoch) in std::mem::take(&mut node.pending_acks) {
-            let (actor_epoch, known_actor_epochs) =
-                (node.current.actor_epoch, node.known_actor_epochs.clone());
+            let actor_epoch = node.current.actor_epoch;
+            let known_actor_epochs = node.known_actor_epochs.clone();
             self.messages.push(Message::Ack { request, epoch, from, actor_epoch, known_actor_epochs });
         }
     }
@@ -340,7 +340,8 @@ impl Model {
 
     /// Copies the data and partition epoch of a random owner to a node that is recovering from disk loss.
     fn full_sync(&mut self) {
-        let (node, from) = (self.random_node(), self.random_node());
+        let node = self.random_node();
+        let from = self.random_node();
         let last = self.last_epoch();
         let source = self.nodes[&from].clone();
         let reads = self.decided[source.synced.epoch].read_set().to_vec();
@@ -368,11 +369,13 @@ impl Model {
 
     /// Delivers the latest epoch, and another node's actor epoch, to a random node.
     fn learn_layout(&mut self) {
-        let (node, other) = (self.random_node(), self.random_node());
+        let node = self.random_node();
+        let other = self.random_node();
         if self.is_dead(node) {
             return;
         }
-        let (last, actor_epoch) = (self.last_epoch(), self.nodes[&other].current.actor_epoch);
+        let last = self.last_epoch();
+        let actor_epoch = self.nodes[&other].current.actor_epoch;
         let fences_unsynced = self.violates(Violation::FenceUnsynced);
         let this = self.nodes.get_mut(&node).expect("node exists");
         this.current.epoch = last;
@@ -394,7 +397,8 @@ impl Model {
 
     fn start_scan(&mut self) {
         let Assignment::WriteBothReadOld { from, to } = self.assignment().clone() else { return };
-        let (from, to) = (from[self.rng.random_range(0..from.len())], to[self.rng.random_range(0..to.len())]);
+        let from = from[self.rng.random_range(0..from.len())];
+        let to = to[self.rng.random_range(0..to.len())];
         if from == to
             || self.is_dead(from)
             || self.is_dead(to)
@@ -402,12 +406,13 @@ impl Model {
         {
             return;
         }
-        let (source, target) = (&self.nodes[&from].current, &self.nodes[&to].current);
+        let source = &self.nodes[&from].current;
+        let target = &self.nodes[&to].current;
         if source.recovery_sources.is_some() || target.recovery_sources.is_some() {
             return;
         }
-        let (remaining, actor_epochs) =
-            (source.writes.iter().copied().collect(), (source.actor_epoch, target.actor_epoch));
+        let remaining = source.writes.iter().copied().collect();
+        let actor_epochs = (source.actor_epoch, target.actor_epoch);
         self.scans.push(Scan { from, to, change: self.change, actor_epochs, remaining });
     }
 
@@ -422,7 +427,8 @@ impl Model {
             self.scans.swap_remove(at);
             return;
         }
-        let (change, keeps_cursor) = (self.change, self.violates(Violation::KeepCursor));
+        let change = self.change;
+        let keeps_cursor = self.violates(Violation::KeepCursor);
         let is_unsynced = self.violates(Violation::PushUnsynced);
         let scan = &mut self.scans[at];
         let target = self.nodes.get_mut(&scan.to).expect("node exists");
@@ -447,7 +453,8 @@ impl Model {
     }
 
     fn progress(&self) -> TransferProgress {
-        let (last, ids) = (self.last_epoch(), self.nodes.keys().copied());
+        let last = self.last_epoch();
+        let ids = self.nodes.keys().copied();
         let fenced: BTreeSet<NodeId> = ids.clone().filter(|id| self.is_fenced(*id, last)).collect();
         let from = match self.assignment() {
             Assignment::WriteBothReadOld { from, .. } => from.clone(),
@@ -545,8 +552,8 @@ impl Model {
     /// Searches for an epoch at which R replicas would serve a read although they all lack an acknowledged
     /// write.
     fn find_missed_write(&self) -> Option<String> {
-        let (is_unfenced, counts_recovering) =
-            (self.violates(Violation::ServeStaleReaders), self.violates(Violation::CountRecovering));
+        let is_unfenced = self.violates(Violation::ServeStaleReaders);
+        let counts_recovering = self.violates(Violation::CountRecovering);
         for (epoch, assignment) in self.decided.iter().enumerate() {
             let serves = |node: &&NodeId| {
                 let now = &self.nodes[node].current;

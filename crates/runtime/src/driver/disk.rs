@@ -145,7 +145,8 @@ pub(crate) fn stored_state(opened: &OpenedStore) -> StoredState {
     let hints = opened.hints.as_ref();
     let hints = hints
         .map(|hints| hints.iter().map(|((target, part), sum)| ((NodeId(*target), *part), *sum)).collect());
-    let (meta, is_lost) = (opened.meta.clone(), opened.lost_metadata);
+    let meta = opened.meta.clone();
+    let is_lost = opened.lost_metadata;
     StoredState {
         position: opened.last_sequence,
         partitions,
@@ -210,7 +211,8 @@ impl Disk {
         if self.batches.is_empty() {
             return;
         }
-        let (commits, next_rows) = (&self.commits, Vec::with_capacity(self.rows.len()));
+        let commits = &self.commits;
+        let next_rows = Vec::with_capacity(self.rows.len());
         let ops = std::mem::replace(&mut self.rows, next_rows);
         let batch = WriteBatch { version: std::mem::take(&mut self.version), ops };
         let number = self.store.submit(batch, std::mem::take(&mut self.sync) || self.blocks_until_synced);
@@ -380,7 +382,8 @@ mod tests {
     use super::*;
 
     fn open(directory: &tempfile::TempDir, hooks: Hooks) -> Arc<Store> {
-        let (path, options) = (directory.path().join("data"), Options::new(Some(EngineKind::Memory), 4));
+        let path = directory.path().join("data");
+        let options = Options::new(Some(EngineKind::Memory), 4);
         Store::create(&path, [1; 16], &options).expect("a new store");
         Store::open(&path, options, hooks).expect("an intact store").store.into()
     }
@@ -391,7 +394,8 @@ mod tests {
 
     #[test]
     fn shard_is_woken_if_sync_completes_before_registration() {
-        let (directory, commits) = (tempfile::tempdir().expect("a directory"), Arc::<Commits>::default());
+        let directory = tempfile::tempdir().expect("a directory");
+        let commits = Arc::<Commits>::default();
         // Simulate the store's hook running before the batch is registered.
         commits.synced.store(1, Ordering::Release);
         let mut disk = Disk::new(open(&directory, Hooks::on_commit(|_| {})), 0, commits, false);
@@ -402,7 +406,8 @@ mod tests {
 
     #[test]
     fn small_batches_are_merged_and_counted_per_shard() {
-        let (directory, commits) = (tempfile::tempdir().expect("a directory"), Arc::<Commits>::default());
+        let directory = tempfile::tempdir().expect("a directory");
+        let commits = Arc::<Commits>::default();
         let mut disk = Disk::new(open(&directory, hooks(Arc::clone(&commits))), 0, commits, true);
         [0, 0, 1, 0]
             .into_iter()
@@ -415,7 +420,8 @@ mod tests {
 
     #[test]
     fn merged_batch_has_highest_version() {
-        let (directory, commits) = (tempfile::tempdir().expect("a directory"), Arc::<Commits>::default());
+        let directory = tempfile::tempdir().expect("a directory");
+        let commits = Arc::<Commits>::default();
         let mut disk = Disk::new(open(&directory, hooks(Arc::clone(&commits))), 0, commits, true);
         disk.commit(0, change(1), ClusterVersion::TEST_NEXT, false);
         disk.commit(1, change(1), ClusterVersion::FIRST, false);

@@ -182,8 +182,10 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 /// Opens the store. While a file that this needs is unreadable, waits for the disk or for the other owners.
 /// While a repair that it needs does not fit, waits for space.
 pub(super) fn open_store(shared: &Arc<Shared>, options: Options) -> anyhow::Result<OpenedStore> {
-    let (config, monitor) = (&shared.config, &shared.disk_monitor);
-    let (mut owners, mut reporter) = (OtherOwners { ask_at: Instant::now() }, Reporter::default());
+    let config = &shared.config;
+    let monitor = &shared.disk_monitor;
+    let mut owners = OtherOwners { ask_at: Instant::now() };
+    let mut reporter = Reporter::default();
     let mut approved = config.discard_unreadable.clone();
     let mut is_commanded = approved.contains(&config.data_dir);
     loop {
@@ -224,7 +226,8 @@ pub(super) fn open_store(shared: &Arc<Shared>, options: Options) -> anyhow::Resu
 
 /// Waits until `bytes` are free. Pauses at least once, because the next attempt reads all tables again.
 fn wait_for_space(shared: &Arc<Shared>, bytes: u64, owners: &mut OtherOwners, reporter: &mut Reporter) {
-    let (config, shortfall) = (&shared.config, || space_shortfall(&shared.config.data_dir, bytes));
+    let config = &shared.config;
+    let shortfall = || space_shortfall(&shared.config.data_dir, bytes);
     loop {
         reporter.report(shared, needs_space(shortfall().max(1)));
         delete_quarantine(config, || owners.have_read_their_copies(config));
@@ -248,7 +251,8 @@ impl Reporter {
         if self.stop.is_some() {
             return;
         }
-        let ((stop, stopped), shared) = (std::sync::mpsc::channel(), Arc::clone(shared));
+        let (stop, stopped) = std::sync::mpsc::channel();
+        let shared = Arc::clone(shared);
         let report = move || {
             while let Some(repair) = { *shared.disk_monitor.pending_repair() } {
                 if let PendingRepair::NeedsSpace(bytes) = repair {
@@ -270,16 +274,19 @@ impl Reporter {
 
 /// Runs the monitor thread until the node stops.
 pub(super) fn run(shared: &Arc<Shared>) {
-    let (config, monitor) = (&shared.config, &shared.disk_monitor);
+    let config = &shared.config;
+    let monitor = &shared.disk_monitor;
     let is_running = || !shared.stopping.load(Ordering::Acquire);
-    let (mut owners, mut check_at) = (OtherOwners { ask_at: Instant::now() }, Instant::now());
+    let mut owners = OtherOwners { ask_at: Instant::now() };
+    let mut check_at = Instant::now();
     while is_running() {
         thread::sleep(POLL_INTERVAL);
         delete_quarantine_if_needed(shared, &mut owners);
         if monitor.is_repairable.load(Ordering::Acquire) {
             start_search(shared);
         }
-        let (errors, started_at) = (shared.stats().storage.disk_errors, Instant::now());
+        let errors = shared.stats().storage.disk_errors;
+        let started_at = Instant::now();
         if *monitor.state() == (DiskState::Readable { errors }) || started_at < check_at {
             continue;
         }
@@ -405,7 +412,8 @@ fn block_on(future: impl Future<Output = anyhow::Result<()>>) -> anyhow::Result<
 }
 
 async fn report_to_members(config: &Config, repair: PendingRepair) -> anyhow::Result<()> {
-    let (peers, report) = (Peers::read(config)?, ClientMessage::ReportRepair(ReportRepair { repair }));
+    let peers = Peers::read(config)?;
+    let report = ClientMessage::ReportRepair(ReportRepair { repair });
     let others = peers.ring.layout.members().iter().filter(|member| member.id != peers.local);
     join_all(others.map(|member| async { peers.connect(member.id).await?.call(&report).await })).await;
     Ok(())
@@ -413,7 +421,8 @@ async fn report_to_members(config: &Config, repair: PendingRepair) -> anyhow::Re
 
 async fn check_other_owners(config: &Config) -> anyhow::Result<()> {
     let peers = Peers::read(config)?;
-    let (local, layout) = (peers.local, &peers.ring.layout);
+    let local = peers.local;
+    let layout = &peers.ring.layout;
     let mut others = BTreeSet::new();
     for partition in layout.partitions() {
         ensure!(
@@ -438,8 +447,8 @@ struct Peers<'a> {
 
 impl<'a> Peers<'a> {
     fn read(config: &'a Config) -> anyhow::Result<Self> {
-        let (ring, credentials) =
-            (RingFile::read(&config.ring_file)?.ring, Arc::new(certificates::read(config)?));
+        let ring = RingFile::read(&config.ring_file)?.ring;
+        let credentials = Arc::new(certificates::read(config)?);
         let Role::Node(local) = *credentials.role() else { bail!("this is not a node") };
         Ok(Self { local, ring, seeds: &config.seeds, credentials })
     }
@@ -502,7 +511,8 @@ impl Peer {
 
 /// Verifies all of this node's files for another node, and replies when that is done.
 pub(super) fn check_for_peer(shared: &Arc<Shared>, connection: &Connection, id: u64) {
-    let (shared, asker) = (Arc::clone(shared), connection.clone());
+    let shared = Arc::clone(shared);
+    let asker = connection.clone();
     let check = move || {
         let monitor = &shared.disk_monitor;
         let _turn = monitor.checking.lock();

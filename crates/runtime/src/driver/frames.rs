@@ -96,7 +96,9 @@ impl Worker {
 
     fn on_peer_frames(&mut self, node: NodeId, connection: &Connection, frames: impl Iterator<Item = Frame>) {
         for frame in frames {
-            let (method, id, kind) = (frame.method, frame.id, frame.kind);
+            let method = frame.method;
+            let id = frame.id;
+            let kind = frame.kind;
             match PeerMessage::decode(method, frame.body, self.replica.supported_version()) {
                 Ok(message) => self.on_peer_message(node, connection, id, message),
                 Err(error) if error.is_unsupported() => {
@@ -124,7 +126,8 @@ impl Worker {
     fn on_peer_message(&mut self, node: NodeId, connection: &Connection, id: u64, message: PeerMessage) {
         let is_handshake = matches!(message, PeerMessage::Heartbeat(_) | PeerMessage::DuplicateIdentity(_));
         if is_handshake || !self.peer_snapshot.is_accepted(node, connection.id()) {
-            let (connection, message) = (connection.clone(), Box::new(message));
+            let connection = connection.clone();
+            let message = Box::new(message);
             return self.control_events.push_back(ControlEvent::Message { connection, id, message });
         }
         self.route_peer_message(node, id, message);
@@ -217,7 +220,8 @@ impl Worker {
         let mut reason = error.to_string();
         reason.truncate(reason.floor_char_boundary(MAX_REASON_BYTES));
         if let Some(denials) = denials {
-            let (peer, request) = (connection.remote_address(), message.name());
+            let peer = connection.remote_address();
+            let request = message.name();
             let bucket = match native::required_permission(message) {
                 Permission::Bucket(_, Some(name)) => {
                     Some(String::from_utf8_lossy(&name[..name.len().min(MAX_REASON_BYTES)]))
@@ -244,8 +248,8 @@ impl Worker {
                 self.start_native(request, NativeCall::new(connection, id));
             }
             Some(NativeRequest::Ring) => {
-                let (layout, addresses) =
-                    (Layout::clone(&self.peer_snapshot.layout), self.peer_snapshot.addresses.clone());
+                let layout = Layout::clone(&self.peer_snapshot.layout);
+                let addresses = self.peer_snapshot.addresses.clone();
                 let ring = client::RingReply { layout, addresses, ..self.shared.ring.clone() };
                 let ring = ClientMessage::RingReply(ring);
                 debug_assert_eq!(

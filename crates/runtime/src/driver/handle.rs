@@ -116,7 +116,8 @@ impl Shared {
         let Config { max_value_bytes, is_rescue_mode, slow_log_threshold_ms, .. } = *config;
         let layout = Arc::new(ring.layout.clone());
         let snapshot = PeerSnapshot { layout, nodes: BTreeMap::new(), addresses: ring.addresses.clone() };
-        let (counts, rejections) = (Arc::new(ConnectionCounts::default()), Arc::new(Rejections::default()));
+        let counts = Arc::new(ConnectionCounts::default());
+        let rejections = Arc::new(Rejections::default());
         let connections = Connections::new(max_connections, Arc::clone(&counts), Arc::clone(&rejections));
         let memory = ClientMemory::new(
             budget.client_requests,

@@ -61,10 +61,12 @@ mod tests {
     #[test]
     fn one_client_uses_all_permits_and_does_not_starve_another() {
         let pool = ListingPool::new();
-        let (busy, other) = (ClientId::User("busy".into()), ClientId::User("other".into()));
+        let busy = ClientId::User("busy".into());
+        let other = ClientId::User("other".into());
         let acquire = |_| pool.acquire(&busy).now_or_never().flatten().expect("a free permit");
         let mut permits: Vec<_> = (0..MAX_CONCURRENT_PAGES).map(acquire).collect();
-        let (mut first, mut second) = (pin!(pool.acquire(&busy)), pin!(pool.acquire(&other)));
+        let mut first = pin!(pool.acquire(&busy));
+        let mut second = pin!(pool.acquire(&other));
         assert!(first.as_mut().now_or_never().is_none() && second.as_mut().now_or_never().is_none());
         drop(permits.pop());
         assert!(first.as_mut().now_or_never().is_none(), "the other client is served first");

@@ -221,7 +221,8 @@ impl MainWorker {
             return Some(ExitReason::ReopenStore(ReopenReason::EngineFailed));
         }
         let is_repairable = self.host_status.pending_repair == Some(PendingRepair::NeedsRestart);
-        let (now, delay) = (Instant::now(), self.reopen_delay());
+        let now = Instant::now();
+        let delay = self.reopen_delay();
         let are_others_eligible = is_repairable && self.worker.replica.are_peers_eligible();
         self.reopen_timer.update(now, is_repairable, are_others_up, are_others_eligible);
         self.reopen_timer.is_due(now, delay).then_some(ExitReason::ReopenStore(ReopenReason::Corrupt))
@@ -461,7 +462,8 @@ pub(super) async fn run(
 /// Drops the main worker, and with it all requests in progress. Returns the store, or leaves it to the end of the process.
 fn release_store(main_worker: MainWorker) -> Result<UnusedStore, ExitReason> {
     let MainWorker { worker, readers, reopen_reason, fatal, removed, too_old, ring_path, .. } = main_worker;
-    let (disk, reads) = (worker.disk, worker.reads);
+    let disk = worker.disk;
+    let reads = worker.reads;
     // Corruption also causes commits to fail.
     let reopen_reason =
         reopen_reason.or_else(|| fatal.and_then(|_| disk.reopen_reason()).map(ExitReason::ReopenStore));
@@ -545,7 +547,8 @@ impl MainWorker {
                     self.clients.remove(&connection.id());
                 }
                 if closed_locally && [REMOVED, EXPIRED_REASON, RETIRED_CA_REASON].contains(&&*reason) {
-                    let (role, peer) = (connection.role(), connection.remote_address());
+                    let role = connection.role();
+                    let peer = connection.remote_address();
                     tracing::warn!(target: AUDIT_TARGET, ?role, %peer, "audit: closed a connection: {reason}");
                 }
                 self.on_down(&connection, &reason, closed_locally);
@@ -689,7 +692,8 @@ mod tests {
 
     #[test]
     fn reopen_delay_restarts_when_other_node_returns() {
-        let (mut timer, start) = (ReopenTimer::default(), Instant::now());
+        let mut timer = ReopenTimer::default();
+        let start = Instant::now();
         let mut is_due = |seconds: u64, are_others_up: bool| {
             let now = start + Duration::from_secs(seconds);
             timer.update(now, true, are_others_up, true);
@@ -704,7 +708,8 @@ mod tests {
 
     #[test]
     fn reopening_waits_for_recovery_of_other_node_but_not_forever() {
-        let (mut timer, start) = (ReopenTimer::default(), Instant::now());
+        let mut timer = ReopenTimer::default();
+        let start = Instant::now();
         let mut is_due = |seconds: u64, are_others_eligible: bool| {
             let now = start + Duration::from_secs(seconds);
             timer.update(now, true, true, are_others_eligible);

@@ -196,7 +196,8 @@ impl Usage {
 impl Window {
     fn try_start(self: &Arc<Self>) -> Option<ReadSlot> {
         let mut usage = self.usage();
-        let (is_empty, bytes) = (usage.bytes() == 0, usage.bytes() + usage.estimate);
+        let is_empty = usage.bytes() == 0;
+        let bytes = usage.bytes() + usage.estimate;
         let fits = (is_empty || bytes <= WINDOW_BYTES) && self.try_reserve(&mut usage.permit, bytes);
         if !fits && !is_empty {
             usage.is_blocked = true;

@@ -216,8 +216,10 @@ impl ReaderPool {
         let (keys, queue) = mpsc::channel::<ReadBatch>();
         let queue = Arc::new(Mutex::new(queue));
         for number in 0..READER_THREADS {
-            let (store, queue) = (Arc::clone(store), Arc::clone(&queue));
-            let (stopping, sizer) = (Arc::clone(&self.stopping), Arc::clone(sizer));
+            let store = Arc::clone(store);
+            let queue = Arc::clone(&queue);
+            let stopping = Arc::clone(&self.stopping);
+            let sizer = Arc::clone(sizer);
             let work = move || {
                 while let Some(batch) = next(&queue).filter(|_| !stopping.load(Ordering::Relaxed)) {
                     batch.run(&store, &sizer);
@@ -409,7 +411,8 @@ fn scan_page(
     let mut range =
         Range { after: after.map(row_key), ..Range::new(storage_namespace(namespace), first, last) };
     if let ScanRange::Group { prefix, is_reversed } = rows {
-        (range.prefix, range.is_reversed) = (prefix.key.as_bytes().clone(), *is_reversed);
+        range.prefix = prefix.key.as_bytes().clone();
+        range.is_reversed = *is_reversed;
     }
     let page = store.scan(&range, limit).map_err(|error| error.to_string())?;
     let to_hashed_key = |name: RowKey| {
@@ -431,7 +434,8 @@ mod tests {
     use super::*;
 
     fn open_store(directory: &tempfile::TempDir) -> Store {
-        let (path, options) = (directory.path().join("data"), Options::new(Some(EngineKind::Memory), 4));
+        let path = directory.path().join("data");
+        let options = Options::new(Some(EngineKind::Memory), 4);
         Store::create(&path, [1; 16], &options).expect("a new store");
         Store::open(&path, options, Hooks::on_commit(|_| {})).expect("an intact store").store
     }

@@ -81,7 +81,8 @@ pub(super) struct ConnectionManager {
 impl ConnectionManager {
     pub(crate) fn keep_connected(&mut self, peer: NodeId, target: &watch::Sender<Target>) {
         self.peer_count.fetch_add(1, Ordering::Relaxed);
-        let (endpoint, peer_count) = (self.endpoint.clone(), Arc::clone(&self.peer_count));
+        let endpoint = self.endpoint.clone();
+        let peer_count = Arc::clone(&self.peer_count);
         let reconnector = Reconnector { endpoint, peer, is_initiator: self.local_id < peer, peer_count };
         let rng = StdRng::from_seed(self.rng.random());
         self.tasks.spawn(reconnector.keep_connected(target.subscribe(), rng));
@@ -89,14 +90,15 @@ impl ConnectionManager {
 
     /// Dials each peer whose connection has a certificate that this node has renewed since, until it is replaced.
     pub(crate) fn renew_connections(&mut self, peers: &PeerSnapshot) {
-        let (not_after, mut before) =
-            (self.endpoint.credentials().not_after(), std::mem::take(&mut self.renewals));
+        let not_after = self.endpoint.credentials().not_after();
+        let mut before = std::mem::take(&mut self.renewals);
         for (&peer, connections) in &peers.nodes {
             let old = &connections.connection;
             if old.local_not_after() >= not_after || peers.layout.is_removed(peer) {
                 continue;
             }
-            let (endpoint, address) = (self.endpoint.clone(), old.remote_address());
+            let endpoint = self.endpoint.clone();
+            let address = old.remote_address();
             let mut delay = if self.local_id < peer { Duration::ZERO } else { NON_INITIATOR_RENEWAL_DELAY };
             let dial = async move {
                 loop {
@@ -203,7 +205,8 @@ impl Reconnector {
                 Ok(connection) => {
                     let connected = Instant::now();
                     connection.closed().await;
-                    (outcome, *warned) = (ConnectOutcome::Connected, false);
+                    outcome = ConnectOutcome::Connected;
+                    *warned = false;
                     if connected.elapsed() < REJECTION_WINDOW {
                         tokio::time::sleep(REJECTED_BACKOFF).await;
                     }

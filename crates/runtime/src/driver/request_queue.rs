@@ -40,8 +40,8 @@ impl RequestQueue {
     /// Creates the queue of a shard that admits `max_requests` requests at once.
     pub(super) fn new(max_requests: usize) -> (Self, mpsc::UnboundedReceiver<QueuedRequest>) {
         let (sender, receiver) = mpsc::unbounded_channel();
-        let (capacity, in_progress) =
-            (Arc::new(Semaphore::new(MAX_QUEUED_REQUESTS)), FairPool::new(max_requests as u64));
+        let capacity = Arc::new(Semaphore::new(MAX_QUEUED_REQUESTS));
+        let in_progress = FairPool::new(max_requests as u64);
         (Self { sender, capacity, in_progress }, receiver)
     }
 }
@@ -66,7 +66,8 @@ pub(super) struct Reply {
 /// Directs the requests of the current thread to the worker with `index`, and spawns the task that delivers
 /// their responses.
 pub(super) fn attach_thread(index: usize) {
-    let ((queue, mut receiver), mut batch) = (mpsc::unbounded_channel(), Vec::new());
+    let (queue, mut receiver) = mpsc::unbounded_channel();
+    let mut batch = Vec::new();
     WORKER.set(Some((index, queue)));
     tokio::spawn(async move {
         while receiver.recv_many(&mut batch, usize::MAX).await > 0 {

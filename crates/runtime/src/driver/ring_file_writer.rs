@@ -82,6 +82,8 @@ impl RingFileWriter {
 fn layout_summary(layout: &Layout) -> String {
     let members: Vec<String> = layout.members().iter().map(|member| member.id.to_string()).collect();
     let moves = if layout.transferring().next().is_some() { ", some of which change owners" } else { "" };
-    let (count, partitions, n) = (members.len(), layout.partitions().len(), layout.replication_factor());
+    let count = members.len();
+    let partitions = layout.partitions().len();
+    let n = layout.replication_factor();
     format!("{count} members ({}), N = {n}, {partitions} partitions{moves}", members.join(", "))
 }

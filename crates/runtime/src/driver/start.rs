@@ -99,13 +99,15 @@ pub fn start(config: &Config, blocked: Option<watch::Receiver<Vec<SocketAddr>>>)
         prepare(config, Environment::real()?)?;
     let (exited_tx, exit) = oneshot::channel();
     let (bound, is_bound) = std::sync::mpsc::channel();
-    let (quic, (serving, serving_rx)) = (config.quic_addr, watch::channel(()));
+    let quic = config.quic_addr;
+    let (serving, serving_rx) = watch::channel(());
     let thread = std::thread::Builder::new().name("worker-0".to_owned()).spawn(move || {
         run_main_thread(main_worker, resources, quic, blocked, &bound, exited_tx, serving_rx)
     })?;
     match is_bound.recv_timeout(BIND_TIMEOUT) {
         Ok(Ok((endpoint, runtimes))) => {
-            let (handle, runtimes) = (Handle::new(request_queues, Arc::clone(&shared)), Arc::new(runtimes));
+            let handle = Handle::new(request_queues, Arc::clone(&shared));
+            let runtimes = Arc::new(runtimes);
             std::thread::Builder::new()
                 .name("disk-monitor".to_owned())
                 .spawn(move || disk_monitor::run(&shared))?;
@@ -162,7 +164,8 @@ pub(super) fn prepare(config: &Config, env: Environment) -> anyhow::Result<Prepa
     let is_intact: fn(&Bytes) -> bool =
         |stored| !Object::decode(stored).is_err_and(DecodeError::is_corruption);
     let options = storage_options(config);
-    let (buffer_bytes, checkpoint_bytes) = (budget.buffer, budget.buffer / 4);
+    let buffer_bytes = budget.buffer;
+    let checkpoint_bytes = budget.buffer / 4;
     let options = Options {
         tolerates_loss: gramme_replica::tolerates_loss,
         initial_depth,
@@ -225,7 +228,8 @@ fn node_id_from_cert(config: &Config, credentials: &Credentials, ring: &RingRepl
     };
     let is_known = ring.layout.is_member(node) || ring.addresses.iter().any(|(id, _)| *id == node);
     if !is_known {
-        let (cert, ring) = (config.cert_file.display(), config.ring_file.display());
+        let cert = config.cert_file.display();
+        let ring = config.ring_file.display();
         bail!("{cert} names node {node}, which is not in the ring {ring}");
     }
     Ok(node)
@@ -263,8 +267,10 @@ impl MainWorker {
         settings: &Config,
         ring_file_writer: RingFileWriter,
     ) -> anyhow::Result<StartedWorkers> {
-        let (recovered, local_id) = (disk::stored_state(&opened), config.node);
-        let (position, store) = (opened.last_sequence, Arc::new(opened.store));
+        let recovered = disk::stored_state(&opened);
+        let local_id = config.node;
+        let position = opened.last_sequence;
+        let store = Arc::new(opened.store);
         let started_at = Instant::now();
         let Environment { seed, wall_clock, blocks_until_synced } = env;
         let others = config.layout.members().iter().map(|member| member.id).filter(|id| *id != config.node);
@@ -280,8 +286,8 @@ impl MainWorker {
         };
         let max_requests = max_requests_per_shard(settings.max_concurrent_requests, replica.shards());
         let queue = |_| {
-            let ((message_tx, messages), (request_tx, requests)) =
-                (mpsc::unbounded_channel(), RequestQueue::new(max_requests));
+            let (message_tx, messages) = mpsc::unbounded_channel();
+            let (request_tx, requests) = RequestQueue::new(max_requests);
             ((message_tx, request_tx), Inbox { messages, requests })
         };
         let (queues, mut inboxes): (Vec<_>, VecDeque<_>) = (0..replica.shards()).map(queue).unzip();
@@ -291,12 +297,15 @@ impl MainWorker {
         let disk = Disk::new(Arc::clone(&store), position, Arc::clone(&shared.commits), blocks_until_synced);
         let (readers, reads) = ReaderPool::start(&store, replica.shards(), blocks_until_synced)?;
         drop(store);
-        let (reads, io_states): (Arc<[_]>, Arc<[_]>) =
-            (reads.into(), (0..replica.shards()).map(|_| Mutex::default()).collect());
+        let reads: Arc<[_]> = reads.into();
+        let io_states: Arc<[_]> = (0..replica.shards()).map(|_| Mutex::default()).collect();
         let worker = |index| {
-            let (replica, disk, shared) = (Arc::clone(&replica), disk.clone(), Arc::clone(&shared));
-            let (reads, io_states, clocks) =
-                (Arc::clone(&reads), Arc::clone(&io_states), (started_at, Arc::clone(&wall_clock)));
+            let replica = Arc::clone(&replica);
+            let disk = disk.clone();
+            let shared = Arc::clone(&shared);
+            let reads = Arc::clone(&reads);
+            let io_states = Arc::clone(&io_states);
+            let clocks = (started_at, Arc::clone(&wall_clock));
             Worker::new(index, replica, disk, reads, io_states, shared, clocks, Arc::clone(&queues))
         };
         let mut workers = (0..replica.shards()).map(worker);
@@ -385,7 +394,8 @@ fn start_worker(
     let runtime = runtime::Builder::new_current_thread().enable_all().build()?;
     let (events, connection_events) = mpsc::channel(EVENT_QUEUE_CAPACITY);
     let slot = (runtime.handle().clone(), events);
-    let (main_worker, index) = (worker.queues[0].clone(), worker.index);
+    let main_worker = worker.queues[0].clone();
+    let index = worker.index;
     let work = move || {
         let event_loop = worker.run(Sources::new(connection_events, inbox), stop.clone());
         if runtime.block_on(run_event_loop(index, event_loop)).is_none() {
@@ -484,7 +494,8 @@ fn open(options: Options, shared: &Arc<Shared>) -> anyhow::Result<gramme_storage
         tracing::error!(count, first = %partition, ?corruption, "partitions may lack acknowledged writes");
     }
     let keys: u64 = opened.partitions.values().map(|row| row.total.count).sum();
-    let (elapsed_ms, corrupt) = (started_at.elapsed().as_millis() as u64, opened.corrupt_partitions.len());
+    let elapsed_ms = started_at.elapsed().as_millis() as u64;
+    let corrupt = opened.corrupt_partitions.len();
     tracing::info!(keys, elapsed_ms, corrupt, "opened the store");
     if opened.store.engine() == gramme_storage::EngineKind::Sled.name() {
         tracing::warn!(

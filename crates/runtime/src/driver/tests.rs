@@ -291,7 +291,8 @@ async fn killed_node_reconnects_after_restart() {
 async fn simultaneous_connect_is_not_identity_conflict() {
     let directory = bootstrap_cluster();
     let cluster = Cluster::start(directory.path(), 7).await;
-    let (one, three) = (cluster.id(1).await, cluster.id(3).await);
+    let one = cluster.id(1).await;
+    let three = cluster.id(3).await;
     for _ in 0..5 {
         cluster.set_node3_isolated(true);
         sleep(3 * SECOND).await;
@@ -313,7 +314,8 @@ async fn simultaneous_connect_is_not_identity_conflict() {
         }
         // A peer that counts as down for a moment fails the puts that were forwarded to it.
         for (node, peer) in [(1, three), (3, one)] {
-            let (elapsed, alive_for) = (alive_at.elapsed(), cluster.alive_for(node, peer).await);
+            let elapsed = alive_at.elapsed();
+            let alive_for = cluster.alive_for(node, peer).await;
             assert!(alive_for >= Some(elapsed), "{alive_for:?} of {elapsed:?}");
         }
         assert!(is_ok(&cluster.put(1, "key", b"x", Quorum::All).await));
@@ -359,7 +361,9 @@ async fn unidentified_connection_is_closed_without_identity_conflict() {
     sleep(5 * SECOND).await;
     let one = cluster.id(1).await;
     let read = |name: &str| std::fs::read(directory.path().join("n3").join(name)).expect("a file");
-    let (ca, certificate, key) = (read("ca.pem"), read("node.pem"), read("node.key"));
+    let ca = read("ca.pem");
+    let certificate = read("node.pem");
+    let key = read("node.key");
     let credentials = Arc::new(Credentials::from_pem(&ca, &certificate, &key).expect("credentials"));
     let (events, mut queue) = mpsc::channel::<ConnectionEvent>(1_000);
     tokio::spawn(async move { while queue.recv().await.is_some() {} });
@@ -386,7 +390,8 @@ async fn certificate_renewal_does_not_interrupt_requests() {
         let key = read(&format!("n{node}/node.key"));
         let renewed = ca.renew_node(&key, &[]).expect("a certificate");
         assert_ne!(renewed.certificate, read(&format!("n{node}/node.pem")));
-        let (ca, certificate) = (ca.certificate().as_bytes(), renewed.certificate.as_bytes());
+        let ca = ca.certificate().as_bytes();
+        let certificate = renewed.certificate.as_bytes();
         let credentials = Credentials::from_pem(ca, certificate, key.as_bytes()).expect("credentials");
         cluster.nodes[&node].endpoint.set_credentials(Arc::new(credentials)).expect("the same node");
         assert!(is_ok(&cluster.put(node, "key", b"x", Quorum::All).await));
@@ -425,7 +430,8 @@ async fn slow_reader_does_not_block_other_clients() {
     let message = ClientMessage::Get(get);
     message.encode(&mut body);
     for id in 0..500 {
-        let (method, body) = (message.method(), body.clone().into());
+        let method = message.method();
+        let body = body.clone().into();
         let frame = Frame { kind: Kind::Request, method, id, ttl: 60_000_000, body };
         // A full send queue rejects frames, which is the limit under test.
         let _ = connection.send(frame);
@@ -450,7 +456,8 @@ async fn send_reads(
         .expect("an endpoint");
     let connection = endpoint.connect(address(1), Protocol::Client, None).await.expect("a connection");
     let options = GetOptions { r: Quorum::One, timeout_ms: 60_000, ..GetOptions::default() };
-    let (message, mut body) = (ClientMessage::Get(Get { key: key_of("large"), options }), Vec::new());
+    let message = ClientMessage::Get(Get { key: key_of("large"), options });
+    let mut body = Vec::new();
     message.encode(&mut body);
     for id in ids {
         let frame =
@@ -517,7 +524,8 @@ async fn history_counts_failed_requests() {
     let directory = bootstrap_cluster();
     let cluster = Cluster::start(directory.path(), 11).await;
     let handle = cluster.nodes[&3].handle.clone().with_interface(Interface::Http);
-    let (history, started_at) = (&handle.shared.history, std::time::Instant::now());
+    let history = &handle.shared.history;
+    let started_at = std::time::Instant::now();
     history.record(started_at, &gramme_api::Stats::default());
     cluster.set_node3_isolated(true);
     // The limit 0 is invalid, which is not a failure of the cluster.
@@ -584,7 +592,8 @@ async fn unknown_command_fails_its_request_and_leaves_connection_open() {
             if_absent: false,
         }))
     };
-    let ((method, mut unknown), (_, other)) = (put(Command::Delete), put(Command::GetDel));
+    let (method, mut unknown) = put(Command::Delete);
+    let (_, other) = put(Command::GetDel);
     let tag = unknown.iter().zip(&other).position(|(one, other)| one != other).expect("different tags");
     unknown[tag] = 200;
     let requests = [
@@ -659,8 +668,8 @@ async fn permitted_requests(
         issued.certificate.as_bytes(),
         issued.key.as_bytes(),
     );
-    let (client, (events, mut events_rx)) =
-        (Arc::new(client.expect("credentials")), mpsc::channel::<ConnectionEvent>(16));
+    let client = Arc::new(client.expect("credentials"));
+    let (events, mut events_rx) = mpsc::channel::<ConnectionEvent>(16);
     let endpoint = Endpoint::in_memory(&cluster.net, address(host), client, None, events, [host; 32])
         .expect("an endpoint");
     let connection = endpoint.connect(address(1), Protocol::Client, None).await.expect("a connection");
@@ -721,7 +730,9 @@ async fn newer_peer_message_leaves_connection_open() {
     sleep(5 * SECOND).await;
     let one = cluster.id(1).await;
     let read = |name: &str| std::fs::read(directory.path().join("n3").join(name)).expect("a file");
-    let (ca, certificate, key) = (read("ca.pem"), read("node.pem"), read("node.key"));
+    let ca = read("ca.pem");
+    let certificate = read("node.pem");
+    let key = read("node.key");
     let credentials = Arc::new(Credentials::from_pem(&ca, &certificate, &key).expect("credentials"));
     let (events, _events_rx) = mpsc::channel::<ConnectionEvent>(1_000);
     let endpoint =
@@ -743,7 +754,9 @@ async fn newer_peer_message_leaves_connection_open() {
 
 fn client_credentials(directory: &Path) -> Credentials {
     let read = |name: &str| std::fs::read(directory.join(name)).expect("a file created by the bootstrap");
-    let (ca, certificate, key) = (read("ca.pem"), read("client.pem"), read("client.key"));
+    let ca = read("ca.pem");
+    let certificate = read("client.pem");
+    let key = read("client.key");
     Credentials::from_pem(&ca, &certificate, &key).expect("credentials")
 }
 
@@ -761,7 +774,8 @@ async fn run_on_lossy_network(directory: &Path) -> (Vec<TraceEntry>, usize) {
         all.spawn(async move {
             let mut successes = 0;
             for number in 0..10 {
-                let (node, key) = (1 + worker % 3, format!("w{worker}-{number}"));
+                let node = 1 + worker % 3;
+                let key = format!("w{worker}-{number}");
                 successes += usize::from(is_ok(&cluster.put(node, &key, b"x", Quorum::Majority).await));
                 successes += usize::from(is_ok(&cluster.get(node, &key, Quorum::Majority).await));
             }

@@ -393,8 +393,11 @@ impl Worker {
             return;
         }
         // The clock is read after the whole batch has arrived, so no write gets a timestamp from before its arrival.
-        let (now, replica, timer) = (self.now(), Arc::clone(&self.replica), io_state.timer);
-        let (mut guard, mut effects) = (replica.lock_shard(shard), std::mem::take(&mut self.effects));
+        let now = self.now();
+        let replica = Arc::clone(&self.replica);
+        let timer = io_state.timer;
+        let mut guard = replica.lock_shard(shard);
+        let mut effects = std::mem::take(&mut self.effects);
         self.watchdog.before_steps();
         while let Some(input) = inputs.pop_front() {
             let label = StepLabel::from_input(&input);
@@ -443,14 +446,16 @@ impl Worker {
         if self.disk.has_failed() {
             inputs.push_front(Input::CommitFailed);
         } else if std::mem::replace(&mut io_state.reported_progress, (written, synced)) != (written, synced) {
-            let (written, synced) = (BatchSeq(written), BatchSeq(synced));
+            let written = BatchSeq(written);
+            let synced = BatchSeq(synced);
             inputs.push_front(Input::Committed { written, synced, log });
         }
     }
 
     /// Performs the effects that the replica produced at startup.
     pub(super) fn perform_startup_effects(&mut self, effects: Vec<Effect>) {
-        let (io_states, mut inputs) = (Arc::clone(&self.io_states), VecDeque::new());
+        let io_states = Arc::clone(&self.io_states);
+        let mut inputs = VecDeque::new();
         let mut io_state = lock(&io_states[self.index]);
         for effect in effects {
             match effect {

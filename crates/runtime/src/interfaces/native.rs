@@ -266,8 +266,10 @@ mod tests {
     #[test]
     fn delete_without_context_or_condition_replaces_nothing() {
         let key = Key::new("default", "b", "k").expect("valid parts");
-        let (context, options) = (Bytes::new(), PutOptions::default());
-        let (change, expiry) = (WriteOp::Delete, Expiry::BucketDefault);
+        let context = Bytes::new();
+        let options = PutOptions::default();
+        let change = WriteOp::Delete;
+        let expiry = Expiry::BucketDefault;
         let put = client::Put {
             origin: 1,
             request: 1,

@@ -88,9 +88,11 @@ impl Collector for Health {
         let help = "1 if `gramme status` on this node reports the health check, otherwise 0.";
         let mut family = encoder.encode_descriptor("health_check", help, None, MetricType::Gauge)?;
         for code in known {
-            let (name, severity) = (code.to_string(), code.severity().to_string());
+            let name = code.to_string();
+            let severity = code.severity().to_string();
             let labels = [("code", name.as_str()), ("severity", severity.as_str())];
-            let (labels, value) = (labels.as_slice(), i64::from(reported.contains(code)));
+            let labels = labels.as_slice();
+            let value = i64::from(reported.contains(code));
             ConstGauge::new(value).encode(family.encode_family(&labels)?)?;
         }
         Ok(())

@@ -257,7 +257,8 @@ mod tests {
         const SNAPSHOTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../node/compatibility/interfaces");
         let policy = std::fs::read_to_string(POLICY).expect("the page exists");
         let section = policy.split("\n#").find(|section| section.starts_with("## Stable metrics\n"));
-        let (text, mut lines) = (sample_text(), BTreeSet::new());
+        let text = sample_text();
+        let mut lines = BTreeSet::new();
         let all = families(&text);
         for name in section.expect("the page has the section").split('`').skip(1).step_by(2) {
             let family = all.iter().find(|family| family.name == name);
@@ -309,8 +310,10 @@ mod tests {
     #[test]
     fn exposition_has_unique_families_and_follows_naming_conventions() {
         let text = sample_text();
-        let (mut families, mut all_series) = (BTreeSet::new(), BTreeSet::new());
-        let (mut family, mut metric_type) = ("", "");
+        let mut families = BTreeSet::new();
+        let mut all_series = BTreeSet::new();
+        let mut family = "";
+        let mut metric_type = "";
         for line in text.lines() {
             if let Some(rest) = line.strip_prefix("# TYPE ") {
                 (family, metric_type) = rest.split_once(' ').expect("a name and a type");
@@ -371,7 +374,8 @@ mod tests {
     fn every_health_check_has_series() {
         let text = sample_text();
         for &code in CheckCode::ALL {
-            let (severity, value) = (code.severity(), u8::from(code == CheckCode::NodeDown));
+            let severity = code.severity();
+            let value = u8::from(code == CheckCode::NodeDown);
             let expected = format!("gramme_health_check{{code=\"{code}\",severity=\"{severity}\"}} {value}");
             assert!(text.lines().any(|line| line == expected), "no {expected} in {text}");
         }
@@ -428,7 +432,8 @@ mod tests {
 
     #[test]
     fn json_has_names_and_units_of_exposition() {
-        let (json, text) = (encode_json(&sample_metrics()), sample_text());
+        let json = encode_json(&sample_metrics());
+        let text = sample_text();
         assert_eq!(json["clock_skew_seconds"], 7.5);
         assert_eq!(json["gets_by_siblings_total"]["1"], 9);
         for (name, value) in json.as_object().expect("an object") {

@@ -217,7 +217,8 @@ impl ShardIndexes {
             let added = new.rows.iter().filter(|row| adds_all || old.rows.binary_search(row).is_err());
             changes.extend(removed.map(stored).map(BatchOp::IndexRowRemoved));
             changes.extend(added.map(stored).map(BatchOp::IndexRow));
-            let (old, new) = (size_of(&old), size_of(&new));
+            let old = size_of(&old);
+            let new = size_of(&new);
             if old != new {
                 slice.record.sizes_covering(build.number, hashed_key).for_each(|size| size.adjust(new, old));
                 slice.is_changed = true;
@@ -235,7 +236,9 @@ impl ShardIndexes {
     fn publish_sizes(&mut self, cx: &mut StepContext) {
         let IndexSize { rows, bytes, skipped } =
             self.builds().map(|build| self.progress(cx, build).size).sum();
-        (cx.stats.index_rows, cx.stats.index_bytes, cx.stats.index_skipped_values) = (rows, bytes, skipped);
+        cx.stats.index_rows = rows;
+        cx.stats.index_bytes = bytes;
+        cx.stats.index_skipped_values = skipped;
         if cx.now.monotonic >= self.next_sizes_at && cx.disk_pressure != DiskPressure::Full {
             self.next_sizes_at = cx.now.monotonic + SIZE_INTERVAL_US;
             let changed = self.slices.iter_mut().filter(|(_, slice)| slice.is_changed);
@@ -313,7 +316,8 @@ impl Throttled for ShardIndexes {
 impl ShardContext<'_> {
     /// Starts the periodic check and cleanup of the indexes if they are due, and continues the background work.
     pub fn on_index_timer(&mut self) {
-        let (cx, indexes) = (&mut *self.cx, &mut self.store.indexes);
+        let cx = &mut *self.cx;
+        let indexes = &mut self.store.indexes;
         if cx.now.monotonic >= indexes.next_check_at {
             indexes.next_check_at = cx.now.monotonic + cx.config.scrub_interval_us;
             indexes

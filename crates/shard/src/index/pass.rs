@@ -127,7 +127,8 @@ impl ShardContext<'_> {
 
     /// Handles a page of objects that a pass has read.
     pub fn on_index_pass_page(&mut self, result: Result<ScanPage, LoadFailed>) {
-        let (cx, indexes) = (&mut *self.cx, &mut self.store.indexes);
+        let cx = &mut *self.cx;
+        let indexes = &mut self.store.indexes;
         let Stage::Reading(window) = std::mem::replace(&mut indexes.stage, Stage::Idle) else {
             return debug_panic!("no pass is reading");
         };
@@ -210,7 +211,9 @@ impl ShardIndexes {
             return Err(LoadFailed);
         };
         let mut through = page.next.as_ref().map_or(ScanBound::end_of(window.last), ScanBound::at);
-        let (mut rows, mut row_bytes, mut cost) = (Vec::new(), 0, ROW_COST_BYTES);
+        let mut rows = Vec::new();
+        let mut row_bytes = 0;
+        let mut cost = ROW_COST_BYTES;
         for (hashed_key, stored) in &page.rows {
             cost += ROW_COST_BYTES + stored.len() as u64;
             let is_changed = window.changed.contains(&hashed_key.key);

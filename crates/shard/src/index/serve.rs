@@ -49,7 +49,8 @@ impl ShardContext<'_> {
             Ok(build) => build,
             Err(status) => return self.send_index_rows(reply_to, Err(status)),
         };
-        let (from, to) = (IndexRow { build, row: range.from }, IndexRow { build, row: range.to });
+        let from = IndexRow { build, row: range.from };
+        let to = IndexRow { build, row: range.to };
         let limit = limit.clamp(1, MAX_LIMIT) as usize;
         let rows = IndexRead::Range { from, to, is_reversed, limit, timeout_ms: Some(timeout_ms) };
         let scan =
@@ -90,7 +91,8 @@ impl ShardContext<'_> {
     fn send_index_rows(&mut self, reply_to: ReplyTo, result: Result<IndexPage, ReplicaStatus>) {
         let status = result.as_ref().err().copied().unwrap_or(ReplicaStatus::DoneSynced);
         let IndexPage { rows, through } = result.unwrap_or_default();
-        let (rows, through) = (rows.into_iter().map(|row| row.row).collect(), through.map(|row| row.row));
+        let rows = rows.into_iter().map(|row| row.row).collect();
+        let through = through.map(|row| row.row);
         let reply = ScanIndexReply { status, layout: self.cluster.map.layout().id(), rows, through };
         self.cx.respond(reply_to, PeerMessage::ScanIndexReply(reply));
     }

@@ -403,8 +403,8 @@ impl ObjectCache {
         self.next_turn += 1;
         let entry =
             LoadedEntry { slot: Some(Slot { tier, turn: self.next_turn, bytes }), is_used: false, ..entry };
-        let (detached, queue) =
-            (HashedKey { key: hashed_key.key.detached(), ..*hashed_key }, &mut self.queues[tier as usize]);
+        let detached = HashedKey { key: hashed_key.key.detached(), ..*hashed_key };
+        let queue = &mut self.queues[tier as usize];
         self.entries.insert(detached.clone(), Box::new(CacheEntry::Loaded(entry)));
         queue.keys.insert(self.next_turn, detached);
         queue.bytes += bytes;
@@ -553,7 +553,8 @@ mod tests {
     fn writes_queued_for_load_are_counted_in_bytes() {
         let merge = |bytes: usize| {
             let incoming = IncomingObject::whole(Object::new(), vec![0; bytes].into());
-            let (level, priority) = (DurabilityLevel::Written, gramme_wire::peer::Priority::Foreground);
+            let level = DurabilityLevel::Written;
+            let priority = gramme_wire::peer::Priority::Foreground;
             let write_options = WriteOptions { writer: WriteWaiter::None, level, priority };
             KeyOp::Merge { incoming: Box::new(incoming), write_options }
         };
@@ -692,7 +693,8 @@ mod tests {
     #[test]
     fn working_set_does_not_retain_message() {
         for bytes in [10, LARGE_OBJECT_BYTES] {
-            let (name, encoded) = (hashed_key(1), cached(bytes).stored);
+            let name = hashed_key(1);
+            let encoded = cached(bytes).stored;
             let message = Bytes::from([&name.key.as_bytes()[..], &encoded[..]].concat());
             let key_bytes = name.key.as_bytes().len();
             let key = Key::from_bytes(message.slice(..key_bytes)).expect("a key");

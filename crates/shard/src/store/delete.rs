@@ -69,7 +69,8 @@ impl ShardStore {
         }
         let level = old.staged.map_or(min_level(hashed_key), |(_, staged)| staged);
         let sequence = cx.commit(changes, level, Priority::Background);
-        let (object, stored) = (Arc::new(Object::new()), Bytes::new());
+        let object = Arc::new(Object::new());
+        let stored = Bytes::new();
         let cached = CachedObject { object, stored, digest: None, staged: Some((sequence, level)) };
         self.cache.stage(hashed_key, cached);
         cx.commits.wait(sequence, level, CommitWaiter::CacheEntry(hashed_key.clone(), sequence));
@@ -141,7 +142,8 @@ impl ShardStore {
             (old.object.versions().len() - object.versions().len()) as u64;
         let stored = object.encode().into();
         let new_dots = self.mark_seen(hashed_key, &object, &writer).unwrap_or_default();
-        let (object, priority) = (Arc::new(object), Priority::Background);
+        let object = Arc::new(object);
+        let priority = Priority::Background;
         let sequence =
             self.stage(cx, hashed_key, StagedUpdate { old: &old, object, stored, new_dots, level, priority });
         cx.notify_when_durable(sequence, level, writer, done_status(level), Superseded::default());
@@ -413,7 +415,8 @@ impl ShardStore {
         if !object.is_empty() {
             let stored = object.encode().into();
             let new_dots = self.mark_seen(hashed_key, &object, &WriteWaiter::None).unwrap_or_default();
-            let (object, level) = (Arc::new(object), DurabilityLevel::Written);
+            let object = Arc::new(object);
+            let level = DurabilityLevel::Written;
             self.stage(
                 cx,
                 hashed_key,

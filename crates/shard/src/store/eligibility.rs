@@ -83,7 +83,8 @@ impl ShardStore {
     ///
     /// `boot` must be later than every previous boot time and actor epoch.
     pub fn on_data_loss(&mut self, cx: &mut StepContext, boot: u64) -> Vec<BatchOp> {
-        (cx.boot, self.latest_epoch_start_us) = (boot, boot);
+        cx.boot = boot;
+        self.latest_epoch_start_us = boot;
         // If memory was rolled back with the disk, the old actors would issue the same dots again.
         self.hints.clear_actors();
         self.actor_epoch = ActorEpoch { actor: Some(Actor(cx.random())), started_at_us: cx.boot };

@@ -193,7 +193,8 @@ impl LeafEntry {
             self.debt = leaf_cost / ROWS_PER_WRITE;
         }
         // An earlier time is kept, because its row may have been written while the leaf was being scanned.
-        (self.first_ms, self.debt) = (self.first_ms.min(due_ms), self.debt.saturating_sub(payment));
+        self.first_ms = self.first_ms.min(due_ms);
+        self.debt = self.debt.saturating_sub(payment);
     }
 }
 
@@ -308,16 +309,19 @@ impl GcSchedule {
         let mut due =
             self.leaves.range(from..).filter(|(_, entry)| entry.due_ms() <= now).map(|(leaf, _)| *leaf);
         let first = due.next()?;
-        let (mut last, mut total) = (first, cost(first));
+        let mut last = first;
+        let mut total = cost(first);
         for leaf in due {
             let gap: u64 = (last + 1..leaf).map(&cost).sum();
             if gap > MAX_GAP_ROWS || total >= MAX_SWEEP_ROWS {
                 break;
             }
-            (last, total) = (leaf, total + gap + cost(leaf));
+            last = leaf;
+            total = total + gap + cost(leaf);
         }
         for (_, entry) in self.leaves.range_mut(first..=last) {
-            (entry.first_ms, entry.latest_ms) = (NEVER, NEVER);
+            entry.first_ms = NEVER;
+            entry.latest_ms = NEVER;
         }
         Some((first, last))
     }

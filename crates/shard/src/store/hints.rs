@@ -123,7 +123,8 @@ impl Hints {
             return None;
         }
         self.next_read_id += 1;
-        let (reader, hashed_key) = (reader.clone(), hashed_key.clone());
+        let reader = reader.clone();
+        let hashed_key = hashed_key.clone();
         let pending = PendingRead { reader, hashed_key, remaining: hint_count, merged: Ok(None) };
         self.reads.insert(self.next_read_id, pending);
         Some(self.next_read_id)

@@ -284,7 +284,8 @@ impl ShardStore {
         if hashed_key.key.group().is_none() || !old.stored.is_empty() {
             return;
         }
-        let (leaf, max) = (self.leaf_of(hashed_key), limits::LARGE_GROUP_THRESHOLD.0);
+        let leaf = self.leaf_of(hashed_key);
+        let max = limits::LARGE_GROUP_THRESHOLD.0;
         let keys = self.leaf(hashed_key.partition, leaf).map_or(0, |leaf| leaf.count);
         if keys % max == max / 100
             && (keys / max).is_power_of_two()

@@ -411,7 +411,8 @@ impl ShardStore {
         scanner: ScanWaiter,
     ) {
         self.next_scan += 1;
-        let (scan, limit) = (self.next_scan, scanner.row_limit());
+        let scan = self.next_scan;
+        let limit = scanner.row_limit();
         self.scans.insert(scan, PendingScan { scanner, started_at: cx.now.monotonic });
         let staged = cx.barrier(DurabilityLevel::Written);
         match !matches!(rows, ScanRange::Range { .. })

@@ -173,7 +173,9 @@ impl ShardStore {
         let disk_id = cx.random();
         let entry = self.partitions.get_mut(&partition).filter(|entry| entry.role() == Role::Former);
         let Some(entry) = entry else { return };
-        let (row, keys, bytes) = (entry.start_dropping(disk_id), entry.total().count, entry.bytes());
+        let row = entry.start_dropping(disk_id);
+        let keys = entry.total().count;
+        let bytes = entry.bytes();
         cx.commit(vec![row], DurabilityLevel::Synced, Priority::Background);
         cx.stats.keys -= keys;
         self.add_bytes(cx, -bytes);

@@ -106,14 +106,17 @@ impl Partition {
             true => initial_record(new_epoch),
             false => PartitionRecord::decode(stored.record.clone())?,
         };
-        let (mut actor, mut counter) = (new_epoch.actor, 0);
+        let mut actor = new_epoch.actor;
+        let mut counter = 0;
         if planted!(KeepActorEpoch) {
-            (actor, counter) = (record.actor, record.counter);
+            actor = record.actor;
+            counter = record.counter;
         }
         for delta in &stored.deltas {
             let delta = PartitionDelta::decode(delta.clone())?;
             if delta.change_count > record.change_count {
-                (record.change_count, record.bytes) = (delta.change_count, delta.bytes);
+                record.change_count = delta.change_count;
+                record.bytes = delta.bytes;
             }
             counter = if planted!(KeepActorEpoch) { counter.max(delta.counter) } else { counter };
             for dot in delta.dots {
@@ -134,14 +137,16 @@ impl Partition {
 
     /// Creates an empty partition.
     pub(crate) fn new(id: PartitionId, leaf_bits: u8, new_epoch: NewEpoch) -> Self {
-        let (record, tree) = (initial_record(new_epoch), Tree::new(leaf_bits));
+        let record = initial_record(new_epoch);
+        let tree = Tree::new(leaf_bits);
         Self::from_record(id, record, tree, Leaf::default(), new_epoch)
     }
 
     /// Splits the partition in two. Each half inherits the seen-set and starts a new actor epoch.
     pub(crate) fn split(mut self, new_epoch: [NewEpoch; 2]) -> [Self; 2] {
         let tree = std::mem::replace(&mut self.tree, Tree::new(0));
-        let (ids, [lower, upper]) = (self.id.split(), tree.split());
+        let ids = self.id.split();
+        let [lower, upper] = tree.split();
         // The size of each half is known only after its rows are scanned. Until then, divide the bytes in
         // proportion to the key count plus one, because a half without keys may still have rows without
         // versions.
@@ -222,7 +227,9 @@ impl Partition {
     /// The seen-set is cleared because the rows will no longer match it. The new `disk_id` makes in-progress
     /// full syncs from this replica fail.
     pub(crate) fn start_dropping(&mut self, disk_id: u64) -> BatchOp {
-        (self.role, self.disk_id, self.seen) = (Role::Dropping, disk_id, SeenSet::new());
+        self.role = Role::Dropping;
+        self.disk_id = disk_id;
+        self.seen = SeenSet::new();
         self.ballots = PartitionBallots::default();
         self.retiring.clear();
         self.record()
@@ -239,7 +246,9 @@ impl Partition {
         let full = (0..1 << self.tree.bits()).filter(|number| self.tree.leaf(*number) != Leaf::default());
         let empty = |number| self.leaf_row(number, Leaf::default());
         let mut rows: Vec<BatchOp> = full.map(empty).collect();
-        (self.disk_id, self.total, self.bytes) = (0, Leaf::default(), 0);
+        self.disk_id = 0;
+        self.total = Leaf::default();
+        self.bytes = 0;
         self.known_epochs.clear();
         rows.push(self.record());
         rows
@@ -419,8 +428,9 @@ impl Partition {
     /// The actor must change because it is unknown which counters the old one has used.
     pub(crate) fn on_data_loss(&mut self, new_epoch: NewEpoch) {
         self.disk_id = new_epoch.disk_id;
-        (self.actor, self.started_at_us, self.counter) =
-            (new_epoch.actor, new_epoch.started_at_us.max(self.started_at_us.saturating_add(1)), 0);
+        self.actor = new_epoch.actor;
+        self.started_at_us = new_epoch.started_at_us.max(self.started_at_us.saturating_add(1));
+        self.counter = 0;
         self.start_recovery();
     }
 
@@ -429,7 +439,8 @@ impl Partition {
     ///
     /// It is unknown which versions the rows held, and which of those are still live on other replicas.
     fn on_rows_lost(&mut self, disk_id: u64) {
-        (self.disk_id, self.seen) = (disk_id, SeenSet::new());
+        self.disk_id = disk_id;
+        self.seen = SeenSet::new();
         self.start_recovery();
     }
 
@@ -554,7 +565,8 @@ impl Partition {
         if self.delta_count > DELTAS_PER_RECORD {
             return self.record();
         }
-        let (actor, counter) = (self.actor, self.counter);
+        let actor = self.actor;
+        let counter = self.counter;
         let bytes = self.bytes.cast_unsigned();
         let delta = PartitionDelta { actor, counter, change_count: self.change_count, bytes, dots };
         BatchOp::Delta { partition: self.id, total: self.total, delta: delta.encode() }

@@ -93,7 +93,8 @@ impl ShardStore {
         ballot: Ballot,
         write: Option<WholeObject>,
     ) {
-        let (partition, is_read) = (hashed_key.partition, write.is_none());
+        let partition = hashed_key.partition;
+        let is_read = write.is_none();
         let promise = self.ballots(partition).promise;
         let fail = |cx: &mut StepContext, status| {
             cx.notify(strict_waiter(reply_to, partition, promise, None), status);
@@ -231,7 +232,8 @@ impl ShardContext<'_> {
     /// Handles a proposer's read or write of a strict key. Only an owner answers (rule 2).
     pub fn on_strict_request(&mut self, from: NodeId, id: RequestId, request: StrictRequest) {
         let StrictRequest { header, key, ballot, write } = request;
-        let (reply_to, hashed_key) = (ReplyTo { node: from, id }, self.cluster.map.hash_key(key));
+        let reply_to = ReplyTo { node: from, id };
+        let hashed_key = self.cluster.map.hash_key(key);
         let admit = || {
             self.admit(&header, &hashed_key)?;
             if !self.store.owns(hashed_key.partition) || !hashed_key.key.is_strict() {
@@ -286,7 +288,8 @@ impl ShardContext<'_> {
         object: &Object,
         remaining: &mut RemainingRows,
     ) -> Option<KeyOp> {
-        let (partition, now) = (hashed_key.partition, self.cluster.clock.now_ms(self.cx.now));
+        let partition = hashed_key.partition;
+        let now = self.cluster.clock.now_ms(self.cx.now);
         let limits = self.cx.limits;
         let due = |changed_ms| gc_due(&limits, partition, changed_ms, false);
         let other_owners = self.store.gc.partitions.get(&partition)?.other_owners();
@@ -316,7 +319,8 @@ impl ShardContext<'_> {
             if is_seen || due(changed_ms) > now {
                 due_ms = Some(due(if is_seen { now } else { changed_ms }));
             } else {
-                let (context, since_ms) = (object.context().clone(), due(changed_ms));
+                let context = object.context().clone();
+                let since_ms = due(changed_ms);
                 remaining.add_blocked(Blocked {
                     context,
                     changed_ms,

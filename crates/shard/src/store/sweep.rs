@@ -118,9 +118,11 @@ impl ShardContext<'_> {
     /// Queues the partitions in which garbage has become due for collection, and updates the backlog metrics.
     pub fn queue_sweeps(&mut self) {
         let Self { cx, cluster, store } = self;
-        let (local_id, now) = (cx.local_id(), cluster.clock.now_ms(cx.now));
+        let local_id = cx.local_id();
+        let now = cluster.clock.now_ms(cx.now);
         let ShardStore { gc, partitions, .. } = &mut **store;
-        let (mut pending, mut lag_ms) = (0_u64, 0_u64);
+        let mut pending = 0_u64;
+        let mut lag_ms = 0_u64;
         for (&id, state) in gc.partitions.iter_mut() {
             let slot_ms = slot_after(id, now, cx.limits.gc_interval_ms);
             if std::mem::replace(&mut state.next_slot_ms, slot_ms) != slot_ms
@@ -137,8 +139,8 @@ impl ShardContext<'_> {
             lag_ms = lag_ms.max(state.blocked_since_ms.map_or(0, |since_ms| now.saturating_sub(since_ms)));
         }
         let queued_us = gc.queue.front().map_or(0, |(_, since)| cx.now.monotonic.since(*since));
-        (cx.stats.gc_keys_pending, cx.stats.gc_lag_us) =
-            (pending, queued_us.max(lag_ms.saturating_mul(1_000)));
+        cx.stats.gc_keys_pending = pending;
+        cx.stats.gc_lag_us = queued_us.max(lag_ms.saturating_mul(1_000));
     }
 
     /// Queues sweeps that find about `max_rows` strict keys again that still wait for a rewrite, in the partitions
@@ -237,14 +239,16 @@ impl ShardContext<'_> {
         let mut gc = end.filter(|end| *end > now).map(|end| gc_due(&self.cx.limits, *partition, end, true));
         let mut is_pending = false;
         if has_garbage(object, state.other_owners()) || end.is_some_and(|end| end <= now) {
-            let (stable_before, changed_ms) = (lww_stable_before(), last_change(hashed_key, object, now));
+            let stable_before = lww_stable_before();
+            let changed_ms = last_change(hashed_key, object, now);
             let is_lww = stable_before.is_some();
             // A timestamp from a wrong clock must not delay collection where timestamps have no meaning.
             let is_ignored = !is_lww && object.newest_timestamp().exceeds_max_skew(now);
             let due_ms =
                 if is_ignored { now } else { gc_due(&self.cx.limits, *partition, changed_ms, is_lww) };
             if due_ms > now {
-                (gc, is_pending) = (Some(due_ms), true);
+                gc = Some(due_ms);
+                is_pending = true;
             } else if let Some(after) = self.store.after_gc(hashed_key, object, stable_before, now) {
                 if after != *object {
                     return Some(KeyOp::Gc(stable_before));

@@ -55,7 +55,8 @@ impl ShardStore {
     /// Arranges for `coordinator` to be notified once, when the next change of a row with `hash` becomes durable.
     /// Does nothing if too many hashes are watched.
     pub fn register_watch(&mut self, cx: &StepContext, coordinator: NodeId, hash: KeyHash) {
-        let (watched, entry) = (&mut self.watched, (hash, coordinator));
+        let watched = &mut self.watched;
+        let entry = (hash, coordinator);
         watched.sweep(cx.now.monotonic);
         if watched.entries.len() < MAX_ENTRIES >> cx.shard_range.depth || watched.entries.contains_key(&entry)
         {

@@ -156,7 +156,8 @@ impl<'a> CausalIndex<'a> {
         let owners = &self.history.keys[write.key].owners;
         // Any node may have been a fallback.
         let may_hold = |node| fallbacks > 0 || owners.contains(&node);
-        let (mut disks, mut any) = (BTreeSet::new(), BTreeSet::new());
+        let mut disks = BTreeSet::new();
+        let mut any = BTreeSet::new();
         for loss in self.history.data_losses.iter().filter(|loss| is_missing(loss)) {
             let affects = loss.key.is_none_or(|key| key == write.key) && may_hold(loss.node);
             if affects && may_affect(loss, write) && loss.since <= end {

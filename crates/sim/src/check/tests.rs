@@ -230,7 +230,8 @@ fn old_write_must_not_hide_later_write_in_lww_bucket() {
     let lww = |writes: &[WriteRecord], last: &[WriteId]| {
         let mut history = history(writes, &[], last);
         history.keys[0].kind = BucketKind::Lww;
-        (history.final_reads[0].sent, history.final_reads[0].responded) = (90_000_000, 90_000_001);
+        history.final_reads[0].sent = 90_000_000;
+        history.final_reads[0].responded = 90_000_001;
         history
     };
     let long_ago = write(&[], 1, None);

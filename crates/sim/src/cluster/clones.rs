@@ -74,7 +74,8 @@ impl Cluster {
     /// Copies the data directory of the node chosen for faults, starts a clone from it, and connects some
     /// nodes to the clone.
     pub(super) fn clone_directory(&mut self, duration: u64) {
-        let (node, clone) = (self.victim, self.members());
+        let node = self.victim;
+        let clone = self.members();
         let others: Vec<usize> = self.others(node).collect();
         if others.is_empty() || self.nodes[node].replica.is_none() {
             return self.schedule_fault(Fault::Cloned);
@@ -109,7 +110,8 @@ impl Cluster {
     /// random and recording the data loss.
     pub(super) fn end_clone(&mut self) {
         let Some(ClonedNode { since, clone_peers }) = self.cloned_node.take() else { return };
-        let (node, clone) = (self.victim, self.members());
+        let node = self.victim;
+        let clone = self.members();
         self.stop(clone);
         let disk = std::mem::take(&mut self.nodes[clone].disk);
         // An operator may keep either process.

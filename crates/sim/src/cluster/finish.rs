@@ -158,8 +158,10 @@ impl Cluster {
         self.end_slowdowns();
         for node in (0..self.members()).filter(|node| Some(*node) != except) {
             let disk = &mut self.nodes[node].disk;
-            (disk.fails_reads, disk.fails_next_write, disk.fails_next_sync, disk.delay_us) =
-                (false, false, false, 0);
+            disk.fails_reads = false;
+            disk.fails_next_write = false;
+            disk.fails_next_sync = false;
+            disk.delay_us = 0;
             self.nodes[node].clock_offset = 0;
             self.free_disk_space(node);
             if self.nodes[node].frozen.is_some() {
@@ -300,7 +302,8 @@ impl Cluster {
 
     /// Force-removes a permanently lost node, as an operator would. Sometimes tries a regular removal first.
     fn force_remove(&mut self, lost_node: usize) {
-        let (id, deadline) = (id_of(lost_node), self.now + FORCE_REMOVE_TIMEOUT_US);
+        let id = id_of(lost_node);
+        let deadline = self.now + FORCE_REMOVE_TIMEOUT_US;
         let mut change = PlanChange::ForceRemove(id);
         if self.random.ring.random_range(0..3) == 0 {
             change = PlanChange::Remove(id);
@@ -456,7 +459,8 @@ impl Cluster {
                 let r = Quorum::Count(all);
                 let options = GetOptions { r, sloppy: Some(false), ..GetOptions::default() };
                 let request = ClientRequest::Get(ClientGet::new(key, options));
-                let (sent, request_id) = (self.now, self.send_request(node, request));
+                let sent = self.now;
+                let request_id = self.send_request(node, request);
                 self.run_until(self.now + 500_000);
                 if pass > 0 {
                     self.record_final_read(number, all, sent, request_id);
@@ -505,7 +509,8 @@ impl Cluster {
                 let partition = self.initial_partition(self.keys[key].hash).prefix;
                 clients::record_dots(partition, found.object.siblings(), &mut self.history);
                 let values = clients::values(found.object.siblings());
-                let (client, by_fallbacks) = (usize::MAX, found.owners == 0);
+                let client = usize::MAX;
+                let by_fallbacks = found.owners == 0;
                 let read = ReadRecord {
                     client,
                     key,
@@ -584,7 +589,8 @@ impl Cluster {
     ///
     /// Also records the final properties, so that a checker can detect lost changes.
     fn compare_metadata(&mut self) {
-        let (mut properties, mut members) = (Vec::new(), Vec::new());
+        let mut properties = Vec::new();
+        let mut members = Vec::new();
         let live_nodes = self.live_nodes();
         for &node in &live_nodes {
             let request_id = self.send_request(node, ClientRequest::Status);

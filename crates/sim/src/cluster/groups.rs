@@ -61,8 +61,10 @@ impl Cluster {
 
     /// Puts a key that was never put, or deletes a key whose put was acknowledged. A flush only deletes.
     fn write_in_group(&mut self, key: Key, is_flush: bool) -> Option<()> {
-        let (live_nodes, rng) = (self.live_nodes(), &mut self.random.groups);
-        let (node, changes) = (*live_nodes.choose(rng)?, self.group.keys.entry(key.clone()).or_default());
+        let live_nodes = self.live_nodes();
+        let rng = &mut self.random.groups;
+        let node = *live_nodes.choose(rng)?;
+        let changes = self.group.keys.entry(key.clone()).or_default();
         let (put, which) = match changes {
             [WriteState::None, _] if !is_flush => {
                 (ClientPut::new(key.clone(), Some(Content::from_body(key.key()))), 0)
@@ -120,7 +122,9 @@ impl Cluster {
             }
             Some(reader.query)
         });
-        let (live_nodes, has_more, rng) = (self.live_nodes(), next.is_some(), &mut self.random.groups);
+        let live_nodes = self.live_nodes();
+        let has_more = next.is_some();
+        let rng = &mut self.random.groups;
         let query = next.unwrap_or_else(|| {
             let limit = rng.random_range(self.group.size / 16..=self.group.size / 3) as u32;
             let options =

@@ -148,7 +148,8 @@ impl IndexWorkload {
     /// Returns a write to key `number`. Concurrent writes to a hash change only `a`, because a term that they produce together
     /// may be missed.
     fn random_write(&mut self, number: usize, is_concurrent: bool) -> WriteOp {
-        let (key, rng) = (&self.keys[number].key, &mut self.rng);
+        let key = &self.keys[number].key;
+        let rng = &mut self.rng;
         let [a, b, other] = [(); 3].map(|()| rng.random_range(VALUES));
         let document = match rng.random_range(0..8) {
             0 => "not JSON".to_owned(),
@@ -360,7 +361,8 @@ impl Cluster {
                     self.indexes.keys[number].is_uncertain |= !is_certain;
                 }
                 let key = &mut self.indexes.keys[number];
-                (key.stage, key.written_at) = (Stage::Idle, self.now);
+                key.stage = Stage::Idle;
+                key.written_at = self.now;
             }
             _ => {}
         }
@@ -471,7 +473,8 @@ impl Cluster {
 
     /// Compares the rows of a node's build, if it is ready, with those that follow from its objects.
     fn find_wrong_rows(&self, node: usize) -> Option<String> {
-        let (disk, replica) = (&self.nodes[node].disk, self.nodes[node].replica.as_ref()?);
+        let disk = &self.nodes[node].disk;
+        let replica = self.nodes[node].replica.as_ref()?;
         let build = replica.index_builds().pop().filter(|build| build.is_ready)?;
         let mut expected = BTreeSet::new();
         for IndexedKey { key, .. } in &self.indexes.keys {
@@ -524,9 +527,11 @@ impl Cluster {
     pub(super) fn assert_index_exact(&mut self) {
         let is_member = |node: &usize| self.layout.is_member(self.id(*node));
         let Some(node) = self.live_nodes().into_iter().find(is_member) else { return };
-        (self.indexes.query, self.indexes.has_converged) = (None, true);
+        self.indexes.query = None;
+        self.indexes.has_converged = true;
         for key in &mut self.indexes.keys {
-            (key.stage, key.is_uncertain) = (Stage::Idle, false);
+            key.stage = Stage::Idle;
+            key.is_uncertain = false;
             key.has_concurrent_delete = false;
         }
         if let Some(index) = self.index_at(node) {

@@ -185,7 +185,8 @@ impl Cluster {
         self.counts.record(Fault::PlannedRestart);
         self.nodes[node].is_stopping = true;
         self.input(node, Input::Stop);
-        let (run_id, deadline) = (self.nodes[node].run_id, self.now + gramme_replica::HANDOVER_TIMEOUT_US);
+        let run_id = self.nodes[node].run_id;
+        let deadline = self.now + gramme_replica::HANDOVER_TIMEOUT_US;
         self.schedule(HANDOVER_POLL_US, Event::Exit { node, run_id, deadline });
     }
 
@@ -306,7 +307,8 @@ impl Cluster {
         self.counts.record(Fault::Freeze);
         self.nodes[node].frozen = Some(VecDeque::new());
         for other in (0..self.members()).filter(|other| *other != node) {
-            let (suspect, detection_delay) = (300_000, self.random.nemesis.random_range(DETECTION_DELAY_US));
+            let suspect = 300_000;
+            let detection_delay = self.random.nemesis.random_range(DETECTION_DELAY_US);
             let run_id = self.nodes[other].run_id;
             let input = Box::new(Input::PeerSuspect(super::id_of(node)));
             self.schedule(suspect, Event::Local { node: other, run_id, shard: 0, input });
@@ -436,6 +438,7 @@ pub(super) fn scope_of(kind: BucketKind) -> Scope {
 }
 
 pub(super) fn set_properties(kind: BucketKind, patch: PropertiesPatch) -> ClientRequest {
-    let (scope, change) = (scope_of(kind), PropertiesChange::Set(patch));
+    let scope = scope_of(kind);
+    let change = PropertiesChange::Set(patch);
     ClientRequest::SetProperties { scope, change, timeout_ms: clients::TIMEOUT_MS }
 }

@@ -162,7 +162,9 @@ impl Cluster {
         this.frozen = None;
         this.readers = Default::default();
         this.fatal = None;
-        (this.raised_at, this.is_too_old, this.is_stopping) = (None, false, false);
+        this.raised_at = None;
+        this.is_too_old = false;
+        this.is_stopping = false;
         this.run_id += 1;
         self.pending_requests.retain(|_, pending| !pending.is_at(node));
         for other in (0..self.members()).filter(|other| *other != node) {
@@ -332,7 +334,8 @@ impl Cluster {
         self.check_layout(node);
         self.nodes[node].was_recovering |= is_recovering;
         let Some(replica) = &self.nodes[node].replica else { return };
-        let (staged, partitions) = (stats.commitlog_pending_batches, replica.layout().partitions().len());
+        let staged = stats.commitlog_pending_batches;
+        let partitions = replica.layout().partitions().len();
         // Each shard may use twice its share of the limit.
         if staged
             > 2 * self.settings.staged as u64
@@ -423,7 +426,9 @@ impl Cluster {
                     self.check_batch_version(node, &changes, version);
                     self.commit((node, shard), run_id, changes, version, sync);
                     if planted!(AckBeforeDurable) {
-                        let (written, synced, log) = (sequence, sequence, sequence.0);
+                        let written = sequence;
+                        let synced = sequence;
+                        let log = sequence.0;
                         let input = Box::new(Input::Committed { written, synced, log });
                         self.schedule(0, Event::Local { node, run_id, shard, input });
                     }
@@ -444,7 +449,8 @@ impl Cluster {
                 Effect::Addresses { .. } | Effect::StrictKeys(_) | Effect::Users(_) => {}
                 Effect::Removed { .. } => {
                     self.recovery.removed += u64::from(!self.nodes[node].is_removed);
-                    (self.nodes[node].is_removed, self.nodes[node].saw_removal) = (true, true);
+                    self.nodes[node].is_removed = true;
+                    self.nodes[node].saw_removal = true;
                 }
                 Effect::TooOld(error) => self.on_too_old(node, error),
                 Effect::SplitBrain if self.split_brain_node.is_some() => {}
@@ -474,7 +480,8 @@ impl Cluster {
             self.counts.record(Fault::ReadError);
         } else if !planted!(CorruptionAsTransient) {
             this.disk.mark_corrupt();
-            (this.fatal, this.has_failed) = (Some("a row is corrupt"), true);
+            this.fatal = Some("a row is corrupt");
+            this.has_failed = true;
         }
     }
 

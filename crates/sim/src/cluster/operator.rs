@@ -138,13 +138,14 @@ impl Cluster {
 
     /// Polls the status every second until the cluster is healthy. Returns `false` on timeout.
     fn wait_until_healthy(&mut self) -> bool {
-        let (deadline, accept_loss_at) = (self.now + HEALTHY_TIMEOUT_US, self.now + ACCEPT_LOSS_DELAY_US);
+        let deadline = self.now + HEALTHY_TIMEOUT_US;
+        let accept_loss_at = self.now + ACCEPT_LOSS_DELAY_US;
         let mut last = None;
         while self.now < deadline {
             let live_nodes = self.live_nodes();
             let Some(&node) = live_nodes.choose(&mut self.random.ring) else { return false };
-            let (poll_id, latest) =
-                (self.send_request(node, ClientRequest::Transfers), self.now + STATUS_TIMEOUT_US);
+            let poll_id = self.send_request(node, ClientRequest::Transfers);
+            let latest = self.now + STATUS_TIMEOUT_US;
             while self.responses.remove(&poll_id).is_none() && self.now < latest {
                 self.run_until(self.now + 1_000);
             }

@@ -90,7 +90,8 @@ impl Model for KeyState {
     type Output = Option<i64>;
 
     fn step(&self, operation: &Operation<Op, Option<i64>>) -> Vec<Self> {
-        let (old, number) = (self.0, self.0.unwrap_or(0));
+        let old = self.0;
+        let number = self.0.unwrap_or(0);
         let set_if = |holds: bool, new: Option<i64>| if holds { (new, Some(1)) } else { (old, Some(0)) };
         let (new, output) = match operation.input {
             Op::Get => (old, old),
@@ -295,7 +296,8 @@ impl Cluster {
         let is_disturbed = settings.replicas >= 3 && rng.random_range(0..3) > 0;
         let requests_may_fail = !is_disturbed || rng.random();
         if !requests_may_fail {
-            (settings.faults, settings.staged) = (FaultSet::default(), 1_000);
+            settings.faults = FaultSet::default();
+            settings.staged = 1_000;
         }
         let mut cluster = Self { requests_may_fail, ..Self::new(settings) };
         cluster.bootstrap();
@@ -362,9 +364,10 @@ impl Cluster {
     }
 
     fn race(&mut self, mut race: Race) {
-        let (start, mut clients) = (self.now, [Activity::Idle(0); CLIENTS]);
-        let (coordinator, mut disturb_at) =
-            (self.coordinator_of(&race.key_of(Kind::String)), Some(start + 10_000));
+        let start = self.now;
+        let mut clients = [Activity::Idle(0); CLIENTS];
+        let coordinator = self.coordinator_of(&race.key_of(Kind::String));
+        let mut disturb_at = Some(start + 10_000);
         let is_restart = matches!(race.disturbance, Disturbance::Restart(_));
         let max_operations = if is_restart { MAX_RESTART_OPERATIONS } else { MAX_OPERATIONS };
         loop {
@@ -452,7 +455,8 @@ impl Cluster {
         op: Op,
         covered_by: Option<Bytes>,
     ) -> Activity {
-        let (mut put, mut node) = (ClientPut { covered_by, ..race.put(kind, op) }, client % self.members());
+        let mut put = ClientPut { covered_by, ..race.put(kind, op) };
+        let mut node = client % self.members();
         if race.rng.random_range(0..4) == 0 {
             let owners = self.owners_of(&put.key);
             node = owners[race.rng.random_range(0..owners.len())];

@@ -126,8 +126,8 @@ impl Cluster {
     pub(super) fn owners_of(&mut self, key: &Key) -> Vec<usize> {
         self.refresh_layout();
         let partition = self.layout.partition_of(partitioner().hash(key.partition_key()));
-        let (group, mut owners) =
-            (RoutingGroup::of(key, partition), Vec::from_iter(self.layout.read_owners(partition)));
+        let group = RoutingGroup::of(key, partition);
+        let mut owners = Vec::from_iter(self.layout.read_owners(partition));
         owners.sort_by_key(|owner| group.rank(*owner));
         owners.into_iter().map(node_of).collect()
     }

@@ -61,14 +61,18 @@ impl Cluster {
         let key_of = |attempt: u32| key_in(bucket_type, REGISTERS_BUCKET, format!("{number}-{attempt}"));
         let key =
             (0..16).map(key_of).find(|key| self.owners_of(key)[0] == faulty).unwrap_or_else(|| key_of(0));
-        let (owners, mut nodes) = (self.owners_of(&key), self.live_nodes());
+        let owners = self.owners_of(&key);
+        let mut nodes = self.live_nodes();
         if nodes.iter().any(|node| !owners.contains(node)) {
             nodes.retain(|node| !owners.contains(node));
         }
         let Some(&node) = nodes.choose(&mut self.random.sequential) else { return };
         // Some timeouts are longer than the time within which an owner must start a forwarded write.
         let timeout_ms = self.random.sequential.random_range(100..2_000);
-        let (deletes, acknowledged, pending, is_over) = (Vec::new(), None, None, false);
+        let deletes = Vec::new();
+        let acknowledged = None;
+        let pending = None;
+        let is_over = false;
         self.registers.push(Register { key, node, timeout_ms, deletes, acknowledged, pending, is_over });
         self.advance_register(number);
     }
@@ -99,8 +103,8 @@ impl Cluster {
     }
 
     fn write_register(&mut self, number: usize) {
-        let (is_delete, consistency) =
-            (self.random.sequential.random_range(0..3) == 0, self.random_consistency());
+        let is_delete = self.random.sequential.random_range(0..3) == 0;
+        let consistency = self.random_consistency();
         // With a quorum of one, a final read need not reach the replica that has the write.
         let consistency = if consistency == Consistency::One { Consistency::Sloppy } else { consistency };
         let Register { key, node, timeout_ms, deletes, .. } = &mut self.registers[number];
@@ -112,7 +116,9 @@ impl Cluster {
             (false, false) => WriteOp::Put(content),
         };
         deletes.push(is_delete);
-        let (key, node, timeout_ms) = (key.clone(), *node, *timeout_ms);
+        let key = key.clone();
+        let node = *node;
+        let timeout_ms = *timeout_ms;
         let request = write_request(key, self.maybe_as_script(change), consistency, timeout_ms);
         self.registers[number].pending = Some(self.send_request(node, request));
         self.schedule(POLL_INTERVAL_US, Event::Register(number));
@@ -173,7 +179,8 @@ impl Cluster {
     pub(super) fn advance_expiring_counter(&mut self, number: usize) {
         let key = || key_in(REDIS_TYPE, EXPIRING_BUCKET, number.to_string());
         let ExpiringCounter { mut amount, mut step } = self.expiring_counters[number];
-        let (mut delay, mut observed) = (POLL_INTERVAL_US, None);
+        let mut delay = POLL_INTERVAL_US;
+        let mut observed = None;
         match step {
             ExpiringStep::Writing(request_id) | ExpiringStep::Reading { request_id, .. }
                 if self.pending_requests.contains_key(&request_id) => {}

@@ -56,7 +56,8 @@ impl Cluster {
 
     fn change_session(&mut self, node: usize, key: &Key, change: WriteOp) -> ClientRequestId {
         // Use primary quorums, so that later reads and writes observe every acknowledged write.
-        let (quorum, sloppy) = (Quorum::Majority, Some(false));
+        let quorum = Quorum::Majority;
+        let sloppy = Some(false);
         let read_options = GetOptions { r: quorum, pr: quorum, sloppy, ..GetOptions::default() };
         let options =
             PutOptions { w: quorum, pw: quorum, sloppy, timeout_ms: TIMEOUT_MS, ..PutOptions::default() };

@@ -33,8 +33,8 @@ impl Cluster {
         let live_nodes = self.live_nodes();
         let Some(&node) = live_nodes.choose(&mut self.random.ring) else { return };
         self.kill(node);
-        let (disk, initial_layout) =
-            (std::mem::take(&mut self.nodes[node].disk), self.initial_layout.clone());
+        let disk = std::mem::take(&mut self.nodes[node].disk);
+        let initial_layout = self.initial_layout.clone();
         self.split_brain_node = Some(node);
         let alone = |version| {
             let depth = initial_layout.depth();
@@ -45,7 +45,8 @@ impl Cluster {
         };
 
         self.isolate(node);
-        (self.initial_layout, self.nodes[node].is_new_disk) = (first, true);
+        self.initial_layout = first;
+        self.nodes[node].is_new_disk = true;
         self.start(node);
         if self.accepts_write(node) {
             self.record_violation(RuntimeViolation::Protocol(format!(
@@ -53,7 +54,8 @@ impl Cluster {
             )));
         }
         self.kill(node);
-        (self.nodes[node].disk, self.nodes[node].is_new_disk) = (Disk::default(), false);
+        self.nodes[node].disk = Disk::default();
+        self.nodes[node].is_new_disk = false;
         self.initial_layout = later;
         self.start(node);
         self.reconnect(node);
@@ -63,7 +65,8 @@ impl Cluster {
         // Wait for the node's last messages, which are still in flight.
         self.run_until(self.now + 5_000_000);
         self.split_brain_node = None;
-        (self.nodes[node].disk, self.initial_layout) = (disk, initial_layout);
+        self.nodes[node].disk = disk;
+        self.initial_layout = initial_layout;
         self.start(node);
         self.run_until(self.now + 20_000_000);
     }

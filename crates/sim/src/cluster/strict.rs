@@ -152,7 +152,8 @@ fn command(op: Op, is_script: bool) -> Option<Command> {
 fn observe(response: &Response) -> Option<Observation> {
     match response {
         Response::Get(Ok(found)) => {
-            let (value, token) = (number_in(&found.object), found.object.token());
+            let value = number_in(&found.object);
+            let token = found.object.token();
             Some(Observation { reply: value, token, is_written: false, has_state: true, value })
         }
         Response::Put(Ok(stored)) => Some(Observation {
@@ -230,7 +231,8 @@ impl Cluster {
 
     /// Returns the numbers of a key's operations that are in flight, and of its writes with an unknown outcome.
     fn count_open_operations(&self, index: usize) -> (usize, usize) {
-        let (mut in_flight, mut unknown) = (0, 0);
+        let mut in_flight = 0;
+        let mut unknown = 0;
         for (request_id, operation) in &self.strict.keys[index].history {
             if self.pending_requests.contains_key(request_id) {
                 in_flight += 1;
@@ -272,7 +274,8 @@ impl Cluster {
         self.strict.started += 1;
         // No other operation writes this number.
         let new = 1_000 * self.strict.started;
-        let (rng, key) = (&mut self.random.strict, &mut self.strict.keys[index]);
+        let rng = &mut self.random.strict;
+        let key = &mut self.strict.keys[index];
         let is_last = key.operations_left == 1;
         key.operations_left = key.operations_left.saturating_sub(1);
         match (rng.random_range(0..20), key.last_version) {
@@ -296,7 +299,8 @@ impl Cluster {
     fn send_strict_op(&mut self, index: usize, op: Op) -> Option<ClientRequestId> {
         let running: Vec<usize> =
             (0..self.nodes.len()).filter(|node| self.nodes[*node].replica.is_some()).collect();
-        let (rng, key) = (&mut self.random.strict, self.strict.keys[index].key.clone());
+        let rng = &mut self.random.strict;
+        let key = self.strict.keys[index].key.clone();
         let node = *running.choose(rng)?;
         let timeout_ms = [TIMEOUT_MS / 5, TIMEOUT_MS, 3 * TIMEOUT_MS][rng.random_range(0..3)];
         let request = match command(op, rng.random_range(0..6) == 0) {
@@ -437,7 +441,8 @@ impl Cluster {
         for index in 0..self.strict.keys.len() {
             self.check_strict_history(index);
         }
-        let (undecided, keys) = (self.recovery.strict_undecided, self.strict.keys.len() as u64);
+        let undecided = self.recovery.strict_undecided;
+        let keys = self.strict.keys.len() as u64;
         self.recovery.strict_keys = keys;
         if undecided > 1 + keys / 10 {
             self.record_violation(RuntimeViolation::NotLinearizable(format!(
@@ -455,7 +460,8 @@ impl Cluster {
 
     fn check_strict_history(&mut self, index: usize) {
         let strict_key = &self.strict.keys[index];
-        let (key, history) = (strict_key.key.clone(), self.strict.guaranteed_history(strict_key));
+        let key = strict_key.key.clone();
+        let history = self.strict.guaranteed_history(strict_key);
         self.recovery.strict_exempt += (strict_key.history.len() - history.len()) as u64;
         let violation = match linearizability::check(StrictState::default(), &history, MAX_STATES) {
             Verdict::Linearizable => {

@@ -59,10 +59,12 @@ impl Cluster {
     }
 
     fn start_op(&mut self, client: usize, number: usize, op_kind: OpKind) {
-        let (op_id, wants_new_option) = (self.new_request_id(), self.wants_new_option());
+        let op_id = self.new_request_id();
+        let wants_new_option = self.wants_new_option();
         let wanted = (number, self.keys[number].clone(), op_kind);
         let provisional_node = self.provisional_node().filter(|_| client.is_multiple_of(2));
-        let (history, rng) = (&mut self.history, &mut self.random.clients);
+        let history = &mut self.history;
+        let rng = &mut self.random.clients;
         let pending = self.clients[client].start_op(
             op_id,
             wanted.0,
@@ -113,7 +115,8 @@ impl Cluster {
         let request_id = self.new_request_id();
         let Some(pending) = &mut self.clients[client].pending else { return };
         self.retries += u64::from(pending.record_request(request_id, node, self.now));
-        let (request, node) = (pending.request.clone(), node_of(node));
+        let request = pending.request.clone();
+        let node = node_of(node);
         if self.happens(Fault::LostRequest, 30) {
             return;
         }
@@ -122,7 +125,8 @@ impl Cluster {
         let is_named = matches!(&request, ClientRequest::Put(put) if put.put_id.is_some());
         if is_named && self.happens(Fault::RepeatedRequest, 50) {
             let later = after + self.random.clients.random_range(0..20_000);
-            let (request_id, mut copy) = (self.new_request_id(), request.clone());
+            let request_id = self.new_request_id();
+            let mut copy = request.clone();
             if let ClientRequest::Put(put) = &mut copy
                 && planted!(ApplyTwice)
             {
@@ -192,8 +196,11 @@ impl Cluster {
         let Some(number) = self.history.keys.iter().position(|key| key.owners.contains(&node)) else {
             return;
         };
-        let (key, request_id) = (self.keys[number].key.clone(), self.new_request_id());
-        let (r, pr, sloppy) = (Quorum::All, Quorum::All, Some(false));
+        let key = self.keys[number].key.clone();
+        let request_id = self.new_request_id();
+        let r = Quorum::All;
+        let pr = Quorum::All;
+        let sloppy = Some(false);
         let options = GetOptions { r, pr, timeout_ms: 500, sloppy, ..GetOptions::default() };
         let request = ClientRequest::Get(ClientGet::new(key, options));
         self.probes.insert(request_id, (node, self.recovering_partitions(node)));
@@ -328,8 +335,8 @@ impl Cluster {
             self.record_violation(RuntimeViolation::Protocol(description));
         }
         self.check_context(&pending.request, response);
-        let (elapsed, timeout) =
-            (self.now - pending.at, u64::from(clients::timeout_of(&pending.request)) * 1_000);
+        let elapsed = self.now - pending.at;
+        let timeout = u64::from(clients::timeout_of(&pending.request)) * 1_000;
         if elapsed > timeout + TIMEOUT_SLACK_US && self.nodes[pending.node].resumed_at < pending.at {
             let description =
                 format!("{:?} took {elapsed} µs, exceeding its timeout of {timeout} µs", pending.request);
@@ -368,7 +375,8 @@ impl Cluster {
         const EXTRA_DOTS_PER_REPLICA: u64 = 64;
         let (_, replicas) = self.history.replicas_between(0, self.now);
         let extra_dots = EXTRA_DOTS_PER_REPLICA * u64::from(replicas.max(3));
-        let (entries, max) = (length as u64 / 16, self.starts + siblings as u64 + extra_dots);
+        let entries = length as u64 / 16;
+        let max = self.starts + siblings as u64 + extra_dots;
         if entries > max {
             let description = format!("a context has {length} bytes after only {} node starts", self.starts);
             self.record_violation(RuntimeViolation::Unbounded(description));

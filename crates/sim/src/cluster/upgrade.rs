@@ -215,7 +215,8 @@ impl Cluster {
 
     /// Repeats `gramme plan upgrade` until every node has the new cluster version. Returns `false` on timeout.
     fn raise_cluster_version(&mut self) -> bool {
-        let (deadline, mut last) = (self.now + FINISH_TIMEOUT_US, None);
+        let deadline = self.now + FINISH_TIMEOUT_US;
+        let mut last = None;
         while self.live_nodes().into_iter().any(|node| self.nodes[node].raised_at.is_none()) {
             if self.now > deadline {
                 self.record_violation(RuntimeViolation::NoProgress(format!(

@@ -71,7 +71,8 @@ impl Cluster {
         let Some(replica) = this.replica.as_ref().filter(|_| self.settings.has_mixed_versions) else {
             return;
         };
-        let (layout, supported) = (replica.layout(), replica.supported_version());
+        let layout = replica.layout();
+        let supported = replica.supported_version();
         let id = layout.id();
         if layout.cluster_version() <= OLD {
             // An unsafe recovery starts a new generation, which may lack an upgrade that its members had missed.
@@ -150,7 +151,9 @@ impl Cluster {
         if !is_upgrade || self.versions.is_raised() {
             return;
         }
-        let (voter, layout, supported) = (self.id(node), replica.layout(), replica.supported_version());
+        let voter = self.id(node);
+        let layout = replica.layout();
+        let supported = replica.supported_version();
         let voters = self.versions.votes.entry((layout_id, ballot)).or_default();
         // A node stores its vote again with each later promise, even if it has been downgraded since.
         if !voters.insert(voter) || layout.id().next() != layout_id {
@@ -203,7 +206,8 @@ impl Cluster {
     ///
     /// Returns `true` if the response is a refusal that would be wrong for a request without a new feature.
     pub(super) fn check_feature_response(&mut self, pending: &PendingRequest, response: &Response) -> bool {
-        let (node, request) = (pending.node, &pending.request);
+        let node = pending.node;
+        let request = &pending.request;
         match (request, response) {
             (_, Response::Plan(Err(PlanError::NodesTooOld { .. } | PlanError::VersionUnknown(_)))) => {
                 self.recovery.upgrades.plans_refused += 1;

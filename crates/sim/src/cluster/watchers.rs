@@ -153,7 +153,8 @@ impl Cluster {
             return;
         }
         self.cancel_watcher(index);
-        let (live_nodes, request_id) = (self.live_nodes(), self.new_request_id());
+        let live_nodes = self.live_nodes();
+        let request_id = self.new_request_id();
         let Some(&node) = live_nodes.choose(&mut self.watchers.rng) else { return };
         let watcher = &mut self.watchers.all[index];
         watcher.request_id = Some(request_id);
@@ -176,7 +177,8 @@ impl Cluster {
             && let Some(pending) = self.pending_requests.get(&request_id)
             && let Some(replica) = &self.nodes[pending.node].replica
         {
-            let (node, shard) = (pending.node, replica.shard_of(&pending.request));
+            let node = pending.node;
+            let shard = replica.shard_of(&pending.request);
             self.input_at(node, shard, Input::CancelWatch(request_id));
         }
     }
@@ -191,7 +193,8 @@ impl Cluster {
         let Some(watcher) = self.watchers.all.get_mut(index).filter(is_waiting) else { return };
         match tag_of(response) {
             Ok(tag) => {
-                (watcher.tag, watcher.values) = (tag, values_of(response).unwrap_or_default());
+                watcher.tag = tag;
+                watcher.values = values_of(response).unwrap_or_default();
                 if let Response::Get(Ok(found)) = response {
                     watcher.context = Some(found.context.clone());
                 }
@@ -205,10 +208,12 @@ impl Cluster {
 
     /// Reads what each watcher watches. Returns the values, with `None` for a read that failed.
     fn read_watched(&mut self) -> Vec<Option<Values>> {
-        let (node, count) = (self.live_nodes()[0], self.watchers.all.len());
+        let node = self.live_nodes()[0];
+        let count = self.watchers.all.len();
         let read = |index: usize| {
             let Watcher { key, key_range, .. } = &self.watchers.all[index];
-            let (key, options) = (key.clone(), options());
+            let key = key.clone();
+            let options = options();
             let request = match key_range.clone() {
                 Some(key_range) => {
                     ClientRequest::Range(Box::new(RangeQuery { prefix: key, key_range, options }))
@@ -277,7 +282,8 @@ impl Cluster {
 
     /// Puts or deletes one of `keys` through a random node, and lets a short time pass. Some values expire.
     fn write_watched(&mut self, keys: &[Key]) {
-        let (live_nodes, rng) = (self.live_nodes(), &mut self.watchers.rng);
+        let live_nodes = self.live_nodes();
+        let rng = &mut self.watchers.rng;
         let (Some(&node), Some(key)) = (live_nodes.choose(rng), keys.choose(rng)) else { return };
         let put = ClientPut::new(key.clone(), Some(Content::from_body(self.now.to_string().as_bytes())));
         let put = match rng.random_range(0..4) {

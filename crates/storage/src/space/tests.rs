@@ -111,7 +111,8 @@ impl Disk {
         {
             return false;
         }
-        (self.log, self.buffered) = (self.log + bytes, self.buffered + bytes);
+        self.log = self.log + bytes;
+        self.buffered = self.buffered + bytes;
         self.stored = match write {
             Write::Add => self.stored + bytes,
             Write::Overwrite => self.stored,
@@ -128,7 +129,9 @@ impl Disk {
             self.pending += self.buffered;
             self.is_pass_running = true;
             self.engine += std::mem::take(&mut self.buffered);
-            (self.log, self.live, self.tables) = (0, self.stored, self.tables + 1);
+            self.log = 0;
+            self.live = self.stored;
+            self.tables = self.tables + 1;
         }
     }
 
@@ -148,7 +151,9 @@ impl Disk {
             );
             self.is_compaction_paused = true;
         } else {
-            (self.tables, self.pending, self.engine) = (0, 0, if is_large { self.engine } else { self.live });
+            self.tables = 0;
+            self.pending = 0;
+            self.engine = if is_large { self.engine } else { self.live };
         }
     }
 
@@ -163,7 +168,8 @@ impl Disk {
         let needed = self.live as f64 / self.engine as f64;
         let copy = (sizes.engine.table_bytes as f64 * needed) as u64;
         if needed < 1.0 - min_gain && copy <= self.policy().allowance(&sizes).bytes {
-            (self.engine, self.pending) = (self.live, (self.pending as f64 * needed) as u64);
+            self.engine = self.live;
+            self.pending = (self.pending as f64 * needed) as u64;
         }
     }
 
@@ -262,7 +268,8 @@ fn freeing_space_ends_every_state() {
             disk.run(rng);
             disk.restart_often();
         }
-        (disk.foreign, disk.size) = (0, 2 * disk.size);
+        disk.foreign = 0;
+        disk.size = 2 * disk.size;
         disk.settle();
         assert_eq!(disk.pressure(), DiskPressure::Normal, "{disk:?}");
     });

@@ -88,7 +88,8 @@ pub fn change(
     old: Option<&Bytes>,
     new: Option<Bytes>,
 ) -> Vec<BatchOp> {
-    let ((partition, number), name) = (leaf_at(hash), name(hash, key));
+    let (partition, number) = leaf_at(hash);
+    let name = name(hash, key);
     let leaf = leaves.entry((partition, number)).or_default();
     leaf.replace(old.map(|old| digest(key, old)), new.as_ref().map(|new| digest(key, new)));
     let leaf = BatchOp::Leaf { partition, number, leaf: *leaf };
@@ -124,7 +125,8 @@ impl CommitWatcher {
             match commit {
                 CommitEvent::Written { through } => progress_now.written = through,
                 CommitEvent::Synced { through } => {
-                    (progress_now.written, progress_now.synced) = (through, through);
+                    progress_now.written = through;
+                    progress_now.synced = through;
                 }
                 CommitEvent::Failed { from, through, error } => {
                     progress_now.failed = Some((from, through, error));

@@ -62,7 +62,8 @@ fn measure_builds(cluster: &TestCluster) -> anyhow::Result<()> {
     let mut builds = markdown(["build over existing data", "seconds", "CPU seconds, all nodes"]);
     for (name, indexes) in [("one index", &INDEXES[..1]), ("three more, declared together", &INDEXES[1..])] {
         wait_until_idle_within(&processes, IDLE_TIMEOUT)?;
-        let (cpu_before, started_at) = (total_cpu_time(&processes)?, Instant::now());
+        let cpu_before = total_cpu_time(&processes)?;
+        let started_at = Instant::now();
         declare(cluster, DATABASE, indexes)?;
         let times = [started_at.elapsed(), total_cpu_time(&processes)? - cpu_before];
         let [seconds, cpu] = times.map(|time| format!("{:.1}", time.as_secs_f64()));
@@ -99,7 +100,8 @@ fn compare(title: &str, workloads: &mut [Workload<'_>], group: usize) -> anyhow:
             })
         })
     };
-    let (concurrent, single) = (measure(ROUNDS, CLIENTS)?, measure(LATENCY_ROUNDS, 1)?);
+    let concurrent = measure(ROUNDS, CLIENTS)?;
+    let single = measure(LATENCY_ROUNDS, 1)?;
     let mut table = markdown([title, "CPU µs, all nodes", "relative CPU", "median latency µs, one client"]);
     for (at, workload) in workloads.iter().enumerate() {
         table.add_row([
@@ -145,8 +147,8 @@ fn measure_queries(clusters: [(&TestCluster, usize); 2]) -> anyhow::Result<()> {
                 let node = cluster.http(at % NODES).with_keep_alive();
                 Box::new(move || node.get(&path(documents))?.assert_status(200).map(drop))
             };
-            let (name, clients) =
-                (format!("{documents} documents: {name}"), (0..CLIENTS).map(client).collect());
+            let name = format!("{documents} documents: {name}");
+            let clients = (0..CLIENTS).map(client).collect();
             workloads.push(Workload { name, processes: running(cluster), clients });
         }
     }
@@ -235,8 +237,9 @@ fn measure_vacated_term(cluster: &TestCluster, documents: usize) -> anyhow::Resu
         markdown(["status = pending, time since the writes", "first ms", "median ms", "most pages"]);
     for timeout in [None, Some(2 * IDLE_TIMEOUT)] {
         timeout.map_or(Ok(()), |timeout| wait_until_idle_within(&running(cluster), timeout))?;
-        let (name, mut latencies, mut pages) =
-            (format!("{} s", changed_at.elapsed().as_secs()), Vec::new(), 0);
+        let name = format!("{} s", changed_at.elapsed().as_secs());
+        let mut latencies = Vec::new();
+        let mut pages = 0;
         for _ in 0..ROUNDS {
             let started_at = Instant::now();
             pages = query_pending(&node)?.max(pages);
@@ -254,10 +257,12 @@ fn query_pending(node: &HttpClient) -> anyhow::Result<usize> {
     // A slow query should be measured instead of failing at the default timeout.
     let path = format!("{}/keys?eq=pending&timeout=19000", index_path(DATABASE, &BY_STATUS));
     let mut page = node.index_page(&path)?;
-    let (mut pages, mut items) = (1, page.items.len());
+    let mut pages = 1;
+    let mut items = page.items.len();
     while let Some(next) = &page.next {
         page = node.index_page(&format!("{path}&after={next}"))?;
-        (pages, items) = (pages + 1, items + page.items.len());
+        pages = pages + 1;
+        items = items + page.items.len();
     }
     ensure!(items == STILL_PENDING, "{items} documents are pending instead of {STILL_PENDING}");
     Ok(pages)

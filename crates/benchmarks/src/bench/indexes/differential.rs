@@ -38,7 +38,8 @@ type Changes = BTreeMap<usize, Option<u32>>;
 type Event = fn(&mut TestCluster, &Session<'_>) -> anyhow::Result<()>;
 
 pub(in crate::bench) fn run(gramme: &Path, &Options { documents }: &Options) -> anyhow::Result<()> {
-    let (started_at, sqlite) = (Instant::now(), Sqlite::create()?);
+    let started_at = Instant::now();
+    let sqlite = Sqlite::create()?;
     let announce = |step: &str| println!("{:.0?}: {step}", started_at.elapsed());
     announce("loading SQLite");
     sqlite.apply((0..documents).map(|number| (number, Some(Document::irregular(number, 0)))))?;
@@ -170,7 +171,8 @@ impl<'a> Session<'a> {
     fn write_until_done(&self, writer: usize) -> anyhow::Result<Changes> {
         // A failed attempt may be stored on one node only, and could survive a later delete. Its key therefore keeps the
         // value of that attempt until the replicas have converged at the end of the phase.
-        let (mut changes, mut retried) = (Changes::new(), BTreeSet::new());
+        let mut changes = Changes::new();
+        let mut retried = BTreeSet::new();
         while !self.is_done.load(Ordering::Relaxed) {
             let number = 2 * (rand::random_range(0..self.documents / (2 * WRITERS)) * WRITERS + writer) + 1;
             let version = match retried.contains(&number) {
@@ -205,7 +207,8 @@ impl<'a> Session<'a> {
     }
 
     fn check(&self, query: &Query) -> anyhow::Result<()> {
-        let (path, sql) = (query.to_path(), query.to_sql());
+        let path = query.to_path();
+        let sql = query.to_sql();
         let expected = self.sqlite.select(&sql)?;
         // Asking for one more item than expected shows that the results end.
         let actual = self.fetch(query, query.max_items.unwrap_or(expected.len() + 1))?;
@@ -223,7 +226,8 @@ impl<'a> Session<'a> {
 
     /// Returns up to `count` items in the format of [`Sqlite::select`].
     fn fetch(&self, query: &Query, count: usize) -> anyhow::Result<Vec<String>> {
-        let (mut items, mut after) = (Vec::new(), String::new());
+        let mut items = Vec::new();
+        let mut after = String::new();
         while items.len() < count {
             let path = format!("{}&limit={}{after}", query.to_path(), query.page_size());
             let page = self.retry(QUERY_RETRY_TIMEOUT, |node| node.index_page(&path));

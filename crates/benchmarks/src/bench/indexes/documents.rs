@@ -155,7 +155,8 @@ fn tag(rng: &mut impl Rng) -> String {
 
 /// Returns a number in one of several notations. Many of the large integers have the same nearest `f64`.
 fn score(rng: &mut SmallRng) -> String {
-    let (sign, small) = (pick(rng, &["", "-"]), rng.random_range(0..2_000_i64));
+    let sign = pick(rng, &["", "-"]);
+    let small = rng.random_range(0..2_000_i64);
     match rng.random_range(0..7) {
         0 => format!("{sign}{small}"),
         1 => format!("{sign}{small}.0"),

@@ -51,7 +51,8 @@ fn load(
     numbers: Range<usize>,
     document: impl Fn(usize) -> Document + Sync,
 ) -> anyhow::Result<()> {
-    let (addresses, started_at) = (addresses(cluster, NODES), Instant::now());
+    let addresses = addresses(cluster, NODES);
+    let started_at = Instant::now();
     let command = |number: usize| format!("SET {} {}\n", key(number), document(number).to_json());
     for first in numbers.clone().step_by(PROGRESS_DOCUMENTS) {
         let end = numbers.end.min(first + PROGRESS_DOCUMENTS);

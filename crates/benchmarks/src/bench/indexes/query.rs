@@ -98,7 +98,9 @@ impl Query {
         let direction = if self.is_reversed { "DESC" } else { "ASC" };
         let order: Vec<String> = columns.iter().map(|column| format!("{column} {direction}")).collect();
         let limit = self.max_items.map(|items| format!(" LIMIT {items}")).unwrap_or_default();
-        let (columns, filters, order) = (columns.join(", "), filters.join(" AND "), order.join(", "));
+        let columns = columns.join(", ");
+        let filters = filters.join(" AND ");
+        let order = order.join(", ");
         format!("SELECT DISTINCT {columns} FROM {} WHERE {filters} ORDER BY {order}{limit}", self.index.table)
     }
 }

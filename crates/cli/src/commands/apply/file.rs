@@ -81,7 +81,9 @@ impl LayoutFile {
         names: &NodeNames,
         removed_names: &BTreeSet<String>,
     ) -> anyhow::Result<Vec<Change>> {
-        let (mut ids, mut missing, mut changes) = (Vec::new(), Vec::new(), Vec::new());
+        let mut ids = Vec::new();
+        let mut missing = Vec::new();
+        let mut changes = Vec::new();
         for (name, placement) in &self.members {
             let Some(id) = find_node(name, ring, names)? else {
                 check_not_removed(name, ring, names, removed_names)?;
@@ -113,7 +115,9 @@ impl LayoutFile {
 impl Placement {
     /// Returns the changes that make the node `id` a member with this placement.
     fn difference(&self, id: &str, ring: &RingResponse) -> Vec<Change> {
-        let (node, zone, weight) = (id.to_owned(), self.zone.clone(), self.weight);
+        let node = id.to_owned();
+        let zone = self.zone.clone();
+        let weight = self.weight;
         let Some(member) = ring.members.iter().find(|member| member.id == id) else {
             return vec![Change::Add { node, zone, weight }];
         };

@@ -45,7 +45,8 @@ pub(super) fn run(args: &ApplyArgs, client: &HttpClient, names: &mut NodeNames) 
         let message = format!("--remove {node}: the file still lists this node; nothing was changed");
         return Err(exit_error(USAGE, message));
     }
-    let (started_at, mut reported) = (Instant::now(), BTreeSet::new());
+    let started_at = Instant::now();
+    let mut reported = BTreeSet::new();
     loop {
         let error = match attempt(args, &file, client, names) {
             Err(error) if is_unavailable(&error) => error,

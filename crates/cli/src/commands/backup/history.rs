@@ -55,7 +55,9 @@ fn all_names(location: &Location) -> anyhow::Result<Vec<Name>> {
 }
 
 pub(super) fn list(location: &Location, is_json: bool) -> anyhow::Result<()> {
-    let (mut table, mut listed, mut unreadable) = (Table::new(), Vec::new(), 0);
+    let mut table = Table::new();
+    let mut listed = Vec::new();
+    let mut unreadable = 0;
     table.load_preset(presets::NOTHING).set_header(["name", "finished", "keys", "size", "added", "state"]);
     for name in all_names(location)? {
         let found = location.find_manifest(&name).unwrap_or_else(|error| {
@@ -65,7 +67,9 @@ pub(super) fn list(location: &Location, is_json: bool) -> anyhow::Result<()> {
         });
         let Some(manifest) = found else { continue };
         let Manifest { keys, bytes, added_bytes, ref gaps, .. } = manifest;
-        let (name, finished, complete) = (name.to_string(), finished(&manifest), gaps.is_empty());
+        let name = name.to_string();
+        let finished = finished(&manifest);
+        let complete = gaps.is_empty();
         let state = if complete { "complete".to_owned() } else { sanitize(&format!("incomplete: {gaps}")) };
         table.add_row([
             &name,
@@ -75,7 +79,8 @@ pub(super) fn list(location: &Location, is_json: bool) -> anyhow::Result<()> {
             &format_size(added_bytes),
             &state,
         ]);
-        let (started, encrypted) = (format_time(manifest.started_at_ms), !manifest.recipients.is_empty());
+        let started = format_time(manifest.started_at_ms);
+        let encrypted = !manifest.recipients.is_empty();
         listed.push(Listed { name, started, finished, keys, bytes, added_bytes, encrypted, complete });
     }
     let text = if is_json { escape_json(&serde_json::to_string(&listed)?) } else { table.trim_fmt() };
@@ -91,8 +96,10 @@ pub(super) fn verify(
     identity: Option<&Path>,
 ) -> anyhow::Result<()> {
     let names = only.map_or_else(|| all_names(location), |name| Ok(vec![location.manifest(name)?.name]))?;
-    let (identities, mut verified, mut damaged, mut wrong_key) =
-        (identities(identity)?, BTreeMap::new(), 0, None);
+    let identities = identities(identity)?;
+    let mut verified = BTreeMap::new();
+    let mut damaged = 0;
+    let mut wrong_key = None;
     for name in names {
         let mut verify = |identities: &Identities| {
             verify_one(&Reader::open(location, location.manifest(&name)?, identities)?, &mut verified)
@@ -131,7 +138,8 @@ fn verify_one(
     verified: &mut BTreeMap<String, Option<String>>,
 ) -> anyhow::Result<String> {
     reader.verify_settings()?;
-    let (bar, mut errors) = (progress_bar(reader.packs().len() as u64, "files")?, Vec::new());
+    let bar = progress_bar(reader.packs().len() as u64, "files")?;
+    let mut errors = Vec::new();
     for pack in bar.wrap_iter(reader.packs().iter()) {
         let verify = || reader.verify(pack).err().map(|error| format!("{error:#}"));
         errors.extend(verified.entry(pack.name().to_owned()).or_insert_with(verify).clone());

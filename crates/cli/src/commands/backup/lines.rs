@@ -103,14 +103,16 @@ fn parse_rfc3339_millis(text: &str) -> anyhow::Result<u64> {
 impl Line {
     fn from_sibling(key: &Key, sibling: VisibleSibling<'_>) -> Option<Self> {
         let content = sibling.content?;
-        let ((bucket, bucket_base64), (key_text, key_base64)) =
-            (text_or_base64(key.bucket()), text_or_base64(key.key()));
+        let (bucket, bucket_base64) = text_or_base64(key.bucket());
+        let (key_text, key_base64) = text_or_base64(key.key());
         let collection = Collection::from_content(content);
         let (value, value_base64) =
             if collection.is_some() { (None, None) } else { text_or_base64(&content.body()) };
-        let (mut headers, mut content_type) = (Map::new(), None);
+        let mut headers = Map::new();
+        let mut content_type = None;
         for (name, text) in content.headers() {
-            let (name, text) = (String::from_utf8_lossy(name), String::from_utf8_lossy(text).into_owned());
+            let name = String::from_utf8_lossy(name);
+            let text = String::from_utf8_lossy(text).into_owned();
             match name.eq_ignore_ascii_case(CONTENT_TYPE) {
                 true => content_type = Some(text),
                 false => drop(headers.insert(name.into_owned(), text.into())),
@@ -311,8 +313,8 @@ pub(crate) fn import(args: &ImportArgs) -> anyhow::Result<()> {
                 exit_error(USAGE, format!("cannot read {}: {error}", args.file.display()))
             })?)),
         };
-    let (target, mut batch) =
-        (Target::new(&args.endpoint, args.existing, args.allow_unreachable, false)?, Batch::default());
+    let target = Target::new(&args.endpoint, args.existing, args.allow_unreachable, false)?;
+    let mut batch = Batch::default();
     let mut last: Option<(Key, Object)> = None;
     for (number, text) in input.lines().enumerate() {
         let text = text?;

@@ -56,8 +56,10 @@ pub(crate) fn run(args: &BackupArgs) -> anyhow::Result<()> {
     }
     let manifest = taken.context("the backup failed; earlier backups are unchanged")?;
     let Manifest { name, keys, gaps, .. } = &manifest;
-    let (bytes, added) = (format_size(manifest.bytes), format_size(manifest.added_bytes));
-    let (read, seconds) = (format_size(source.bytes_read()), began.elapsed().as_secs_f64());
+    let bytes = format_size(manifest.bytes);
+    let added = format_size(manifest.added_bytes);
+    let read = format_size(source.bytes_read());
+    let seconds = began.elapsed().as_secs_f64();
     let summary = format!(
         "{name}: {keys} keys, {bytes}; read {read} and added {added} to {location} in {seconds:.1} s\n"
     );
@@ -112,15 +114,18 @@ fn open_existing(text: &str) -> anyhow::Result<Location> {
 
 /// Copies the cluster to a new backup in `location`.
 fn take(args: &BackupArgs, source: &Source, location: &Location) -> anyhow::Result<Manifest> {
-    let (recipients, base) = (args.recipient.clone(), if args.full { Base::None } else { Base::Newest });
-    let (cluster, index_key) = (source.cluster.clone(), IndexKey(source.index_key));
+    let recipients = args.recipient.clone();
+    let base = if args.full { Base::None } else { Base::Newest };
+    let cluster = source.cluster.clone();
+    let index_key = IndexKey(source.index_key);
     let writer = Writer::begin(location, cluster, source.started_at_ms, recipients, index_key, base)?;
     let settings = Settings {
         properties: source.properties.clone(),
         indexes: source.indexes()?,
         users: source.users()?,
     };
-    let (bar, has_failed) = (progress_bar(source.partitions.into(), "partitions")?, AtomicBool::new(false));
+    let bar = progress_bar(source.partitions.into(), "partitions")?;
+    let has_failed = AtomicBool::new(false);
     let lanes = in_parallel(writer.lanes(), |lane| {
         copy_lane(source, lane, &bar, &has_failed).inspect_err(|_| has_failed.store(true, Ordering::Relaxed))
     });
@@ -196,8 +201,9 @@ fn row_digest(source: &Source, key: &Key, object: &Object) -> u128 {
 fn values_only(visible: &VisibleObject) -> Option<Object> {
     let values = visible.siblings().filter(|sibling| !sibling.is_tombstone());
     let versions = (1..).zip(values).map(|(number, value)| {
-        let (timestamp, expires_at_ms, content) =
-            (value.timestamp, value.expires_at_ms, value.content.cloned());
+        let timestamp = value.timestamp;
+        let expires_at_ms = value.expires_at_ms;
+        let content = value.content.cloned();
         let sibling = Sibling { timestamp, write_id: 0, expires_at_ms, content, origin: None, strict: None };
         Object::from_write(&CausalContext::new(), Dot::new(Actor(number), 1), sibling)
     });

@@ -37,7 +37,8 @@ impl Differences {
         saved: &[SavedProperties],
         selection: &Selection,
     ) -> anyhow::Result<Self> {
-        let (current, mut found): (Vec<SavedProperties>, _) = (client.get_json(ALL_PATH)?, Self::default());
+        let current: Vec<SavedProperties> = client.get_json(ALL_PATH)?;
+        let mut found = Self::default();
         let named = selection.named_buckets();
         for saved in saved {
             let (bucket_type, bucket) = match saved.path.split('/').collect::<Vec<_>>()[..] {
@@ -101,10 +102,12 @@ impl Differences {
     pub(super) fn restore(&self, client: &HttpClient) -> anyhow::Result<bool> {
         let mut is_complete = true;
         for properties in &self.selected {
-            let (path, body) = (properties.path.clone(), serde_json::to_vec(&properties.body)?);
+            let path = properties.path.clone();
+            let body = serde_json::to_vec(&properties.body)?;
             let response =
                 client.send(&HttpRequest { method: "PUT", path, body, ..HttpRequest::default() })?;
-            let (status, description) = (response.status, describe(properties));
+            let status = response.status;
+            let description = describe(properties);
             let Err(error) =
                 successful(response).with_context(|| format!("cannot set the properties of {description}"))
             else {

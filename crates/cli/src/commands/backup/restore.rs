@@ -137,7 +137,8 @@ impl Target {
         allow_unreachable: bool,
         is_dry_run: bool,
     ) -> anyhow::Result<Self> {
-        let (client, timeout) = (HttpClient::new(endpoint, BATCH_TIMEOUT)?, BATCH_TIMEOUT.as_millis() / 2);
+        let client = HttpClient::new(endpoint, BATCH_TIMEOUT)?;
+        let timeout = BATCH_TIMEOUT.as_millis() / 2;
         let mut path = format!("/admin/backup/objects?timeout={timeout}&existing={}", existing.name());
         // An empty dry run reports a wrong address or a missing permission before any input is read.
         successful(with_retries(&client, START_PATIENCE, &request(format!("{path}{DRY_RUN}"), Vec::new()))?)?;
@@ -289,8 +290,10 @@ fn check_cluster(
     manifest: &Manifest,
     differences: &Differences,
 ) -> anyhow::Result<()> {
-    let (status, selection) = (client.status()?, &args.selection);
-    let (needed, current) = (manifest.cluster_version, status.cluster_version);
+    let status = client.status()?;
+    let selection = &args.selection;
+    let needed = manifest.cluster_version;
+    let current = status.cluster_version;
     ensure!(
         needed <= current,
         "the backup needs cluster version {needed}, but the cluster has version {current}; nothing was restored. \
@@ -313,7 +316,8 @@ fn check_cluster(
 
 /// Sends the selected keys of all packs to the cluster. Stops at the first error of the cluster.
 fn restore_keys(reader: &Reader<'_>, target: &Target, selection: &Selection) -> anyhow::Result<Totals> {
-    let (packs, next) = (reader.packs(), AtomicUsize::new(0));
+    let packs = reader.packs();
+    let next = AtomicUsize::new(0);
     let bar = progress_bar(reader.manifest().keys, "keys")?;
     let results = in_parallel(0..MAX_CONCURRENT_PACKS, |_| {
         let mut batch = Batch::default();

@@ -195,7 +195,8 @@ impl Source {
         hashes: RangeInclusive<u64>,
         mut on_row: impl FnMut(Row) -> anyhow::Result<()>,
     ) -> anyhow::Result<()> {
-        let ((mut first, last), mut after) = (hashes.into_inner(), String::new());
+        let (mut first, last) = hashes.into_inner();
+        let mut after = String::new();
         while let Some(response) =
             self.get_from_owners("objects", partition, &format!("&first={first:x}{after}&last={last:x}"))?
         {
@@ -412,7 +413,8 @@ fn retry(
     patience: Duration,
     send: impl Fn() -> anyhow::Result<HttpResponse>,
 ) -> anyhow::Result<HttpResponse> {
-    let (mut wait, mut overload) = (Wait::new(patience), Wait::new(patience.max(SHORT_PATIENCE)));
+    let mut wait = Wait::new(patience);
+    let mut overload = Wait::new(patience.max(SHORT_PATIENCE));
     loop {
         let result = send();
         let retry = |wait: &mut Wait, error: &anyhow::Error| {

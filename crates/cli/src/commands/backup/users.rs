@@ -44,7 +44,9 @@ pub(super) fn check_access(client: &HttpClient, saved: &SavedUsers) -> anyhow::R
 pub(super) fn restore(client: &HttpClient, saved: &SavedUsers) -> anyhow::Result<()> {
     let existing =
         fetch(client).context("cannot restore the users; restore them with `--no-keys --users`")?;
-    let (mut added, mut skipped, mut failure) = (0_usize, 0_usize, None);
+    let mut added = 0_usize;
+    let mut skipped = 0_usize;
+    let mut failure = None;
     for (name, user) in saved {
         let shown = name.escape_debug();
         if let Some((other_name, other)) = find_existing(&existing, name, user) {

@@ -55,7 +55,8 @@ pub(crate) fn search_rate(
     max_rate: f64,
     mut meets_slo: impl FnMut(u32) -> anyhow::Result<bool>,
 ) -> anyhow::Result<u32> {
-    let (mut good, mut bad) = (0.0, max_rate);
+    let mut good = 0.0;
+    let mut bad = max_rate;
     while bad - good > PRECISION * bad {
         let middle = f64::midpoint(good, bad);
         ensure!(middle >= 1.0, "no rate meets the latency objective");

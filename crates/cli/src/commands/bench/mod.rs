@@ -245,7 +245,8 @@ async fn run_workers(
     let before = if args.once { idle } else { cluster_cpu_time(args, cluster).await? };
     let (results, seconds, after) = if let Some(end) = end {
         tokio::time::sleep_until(end.into()).await;
-        let (seconds, after) = (start.elapsed(), cluster_cpu_time(args, cluster).await?);
+        let seconds = start.elapsed();
+        let after = cluster_cpu_time(args, cluster).await?;
         (tasks.join_all().await, seconds, after)
     } else {
         let results = tasks.join_all().await;

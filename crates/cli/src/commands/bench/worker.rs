@@ -57,7 +57,8 @@ impl LoadWorker {
                 connect_http(&http_addresses[number as usize % http_addresses.len()], tls.as_ref()).await?
             }
         };
-        let (bucket, prefix) = (bucket.clone(), Arc::clone(prefix));
+        let bucket = bucket.clone();
+        let prefix = Arc::clone(prefix);
         Ok(Self { client: bench_client, bucket, prefix, value_size: *value_size, contexts: BTreeMap::new() })
     }
 

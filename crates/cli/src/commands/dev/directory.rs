@@ -21,7 +21,8 @@ pub(crate) const QUORUM_FILE: &str = "quorum";
 pub(crate) fn log_tail(node: &Path) -> String {
     let log = fs::read_to_string(node.join("node.log")).unwrap_or_default();
     let lines: Vec<_> = log.lines().collect();
-    let (end, config) = (lines[lines.len().saturating_sub(10)..].join("\n"), node.join("gramme.toml"));
+    let end = lines[lines.len().saturating_sub(10)..].join("\n");
+    let config = node.join("gramme.toml");
     format!(
         "last lines of its log:\n{end}\nTo pass options, run the node manually: gramme node --config {}",
         config.display()

@@ -89,13 +89,16 @@ fn warn_about_skipped_keys(client: &HttpClient, info: &IndexInfo) {
 
 /// Polls the index at `path` until it can be queried, and prints each change of its progress.
 fn wait_until_ready(client: &HttpClient, path: &str, mut info: IndexInfo) -> anyhow::Result<IndexInfo> {
-    let (mut delay, mut responded_at, mut printed) = (MIN_POLL_DELAY, Instant::now(), String::new());
+    let mut delay = MIN_POLL_DELAY;
+    let mut responded_at = Instant::now();
+    let mut printed = String::new();
     while info.state != IndexState::Ready {
         std::thread::sleep(delay);
         delay = MAX_POLL_DELAY.min(2 * delay);
         let line = match client.get_json::<IndexInfo>(path) {
             Ok(current) => {
-                (info, responded_at) = (current, Instant::now());
+                info = current;
+                responded_at = Instant::now();
                 match info.state {
                     IndexState::Ready => break,
                     IndexState::Building => format!("building: {}", progress(&info.nodes)),

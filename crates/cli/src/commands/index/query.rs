@@ -31,7 +31,8 @@ fn print_pages<V: DeserializeOwned>(
     args: &QueryIndexArgs,
     render: impl Fn(&QueryItem<V>) -> anyhow::Result<String>,
 ) -> anyhow::Result<()> {
-    let (max_items, mut count) = (args.limit.map_or(usize::MAX, |limit| limit as usize), 0);
+    let max_items = args.limit.map_or(usize::MAX, |limit| limit as usize);
+    let mut count = 0;
     let mut after = args.after.clone();
     loop {
         let path = page_path(args, (max_items - count).min(MAX_LIMIT as usize), after.as_deref());
@@ -44,7 +45,8 @@ fn print_pages<V: DeserializeOwned>(
             (result, _) => result?,
         };
         write_stdout(items.iter().map(&render).collect::<anyhow::Result<String>>()?.as_bytes())?;
-        (count, after) = (count + items.len(), next);
+        count = count + items.len();
+        after = next;
         match &after {
             Some(_) if count < max_items => continue,
             Some(cursor) => {

@@ -106,7 +106,8 @@ fn under_load<T>(
     commands: impl Fn(usize) -> String + Sync,
     work: impl FnOnce() -> anyhow::Result<T>,
 ) -> anyhow::Result<(usize, T)> {
-    let (mut client, is_done) = (RawClient::connect(cluster.redis(node))?, AtomicBool::new(false));
+    let mut client = RawClient::connect(cluster.redis(node))?;
+    let is_done = AtomicBool::new(false);
     std::thread::scope(|scope| {
         let writer = scope.spawn(|| {
             let mut sent = 0;

@@ -78,7 +78,8 @@ fn users_are_restored() -> anyhow::Result<()> {
     supervise!();
     // Neither cluster has users at first.
     let start = || TestCluster::builder(1).plaintext().start();
-    let (old, new) = (start()?, start()?);
+    let old = start()?;
+    let new = start()?;
     let directory = tempfile::tempdir()?;
     let saved = text(directory.path());
     let as_user = |cluster: &TestCluster, secret: &str, args: &[&str], succeeds: bool, expected: &str| {
@@ -123,7 +124,8 @@ fn users_are_restored() -> anyhow::Result<()> {
 fn fill(cluster: &TestCluster) -> anyhow::Result<Vec<(String, Vec<u8>)>> {
     let mut written = Vec::new();
     for key in 0..KEYS {
-        let (path, value) = (format!("/buckets/all/keys/{key}"), format!("value {key}").into_bytes());
+        let path = format!("/buckets/all/keys/{key}");
+        let value = format!("value {key}").into_bytes();
         cluster.http(key % 3).put(&path, &[("x-riak-meta-colour", "red")], &value)?.assert_status(204)?;
         written.push((path, value));
     }
@@ -143,7 +145,8 @@ fn fill(cluster: &TestCluster) -> anyhow::Result<Vec<(String, Vec<u8>)>> {
 
 /// Runs `work` while another thread writes keys, and returns the number of keys written.
 fn while_writing(cluster: &TestCluster, work: impl FnOnce() -> anyhow::Result<()>) -> anyhow::Result<usize> {
-    let (is_done, written) = (AtomicBool::new(false), AtomicUsize::new(0));
+    let is_done = AtomicBool::new(false);
+    let written = AtomicUsize::new(0);
     std::thread::scope(|scope| {
         let writer = scope.spawn(|| -> anyhow::Result<()> {
             while !is_done.load(Ordering::Relaxed) {
@@ -226,8 +229,8 @@ fn check(node: &HttpClient, before: &[(String, Vec<u8>)]) -> anyhow::Result<()> 
 fn restore_changes_only_selected_keys() -> anyhow::Result<()> {
     supervise!();
     let cluster = TestCluster::start(1)?;
-    let (mut redis, saved) =
-        (RawClient::connect(cluster.redis(0))?, text(&cluster.state.path().join("saved")));
+    let mut redis = RawClient::connect(cluster.redis(0))?;
+    let saved = text(&cluster.state.path().join("saved"));
     let restore = |options: &str, code, part| {
         let args: Vec<_> = ["restore", &saved].into_iter().chain(options.split(' ')).collect();
         expect(&cluster, &args, code, part).map(drop)
@@ -313,12 +316,16 @@ fn expired_values_are_recovered_from_backup() -> anyhow::Result<()> {
 fn backup_over_slow_link_has_finished_when_command_exits() -> anyhow::Result<()> {
     supervise!();
     let cluster = TestCluster::start(1)?;
-    let (relay, node) = (TcpListener::bind("127.0.0.1:0")?, cluster.address(0).to_owned());
-    let (endpoint, saved) = (relay.local_addr()?.to_string(), text(&cluster.state.path().join("saved")));
+    let relay = TcpListener::bind("127.0.0.1:0")?;
+    let node = cluster.address(0).to_owned();
+    let endpoint = relay.local_addr()?.to_string();
+    let saved = text(&cluster.state.path().join("saved"));
     std::thread::spawn(move || -> std::io::Result<()> {
         loop {
-            let (mut client, mut server) = (relay.accept()?.0, TcpStream::connect(&node)?);
-            let (mut to_client, mut from_server) = (client.try_clone()?, server.try_clone()?);
+            let mut client = relay.accept()?.0;
+            let mut server = TcpStream::connect(&node)?;
+            let mut to_client = client.try_clone()?;
+            let mut from_server = server.try_clone()?;
             std::thread::spawn(move || std::io::copy(&mut from_server, &mut to_client));
             std::thread::spawn(move || {
                 // The first message of the TLS handshake is not delayed, because the client would give up.
@@ -340,7 +347,8 @@ fn backup_over_slow_link_has_finished_when_command_exits() -> anyhow::Result<()>
 fn backup_and_restore_follow_properties_and_siblings() -> anyhow::Result<()> {
     supervise!();
     let mut cluster = TestCluster::start(1)?;
-    let (node, saved) = (cluster.http(0), text(&cluster.state.path().join("saved")));
+    let node = cluster.http(0);
+    let saved = text(&cluster.state.path().join("saved"));
     expect(&cluster, &["backup", "--create", &saved], 0, ": 0 keys")?;
     expect(&cluster, &["restore", &saved, "--properties", "--users"], 1, "this backup has no keys")?;
 
@@ -403,9 +411,11 @@ fn damage_is_reported_and_repaired(cluster: &TestCluster, saved: &str) -> anyhow
 fn restore_loses_to_unseen_writes() -> anyhow::Result<()> {
     supervise!();
     let cluster = TestCluster::builder(3).proxy().start()?;
-    let (lww, saved) = ("/types/lww/buckets/b/keys/k", text(&cluster.state.path().join("saved")));
+    let lww = "/types/lww/buckets/b/keys/k";
+    let saved = text(&cluster.state.path().join("saved"));
     cluster.run(&["props", "--type", "redis", "0", "r=1", "w=1"])?;
-    let (mut near, mut far) = (RawClient::connect(cluster.redis(0))?, RawClient::connect(cluster.redis(2))?);
+    let mut near = RawClient::connect(cluster.redis(0))?;
+    let mut far = RawClient::connect(cluster.redis(2))?;
     near.expect("SET string old\nHSET hash f old\nSET untouched old", "+OK|:1|+OK|")?;
     cluster.http(0).put(lww, &[], b"old")?.assert_status(204)?;
     cluster.run(&["backup", "--create", &saved])?;

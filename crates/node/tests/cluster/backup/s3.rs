@@ -44,7 +44,8 @@ impl Server {
     }
 
     fn seaweedfs(directory: &Path) -> anyhow::Result<Self> {
-        let (mut command, port) = (SEAWEEDFS.command()?, free_port()?);
+        let mut command = SEAWEEDFS.command()?;
+        let port = free_port()?;
         command.current_dir(directory).args([
             "server",
             "-s3",
@@ -63,7 +64,8 @@ impl Server {
             command.args([format!("-{service}.port={http}"), format!("-{service}.port.grpc={grpc}")]);
         }
         let server = Self::start(&mut command, "http", port)?;
-        let (user, url) = (format!("{ACCESS_KEY}:{SECRET_KEY}"), format!("http://127.0.0.1:{port}/backups"));
+        let user = format!("{ACCESS_KEY}:{SECRET_KEY}");
+        let url = format!("http://127.0.0.1:{port}/backups");
         let create =
             ["--fail", "--aws-sigv4", "aws:amz:us-east-1:s3", "--user", &user, "--request", "PUT", &url];
         wait_for("the bucket is created", || output("curl", &create).is_ok())?;
@@ -72,7 +74,8 @@ impl Server {
 
     /// Starts rclone with the TLS certificate of a node.
     fn rclone(directory: &Path, cluster: &TestCluster) -> anyhow::Result<Self> {
-        let (mut command, port) = (RCLONE.command()?, free_port()?);
+        let mut command = RCLONE.command()?;
+        let port = free_port()?;
         std::fs::create_dir(directory.join("backups"))?;
         command.args(["serve", "s3", "--addr", &format!("127.0.0.1:{port}")]).arg(directory);
         command.args(["--auth-key", &format!("{ACCESS_KEY},{SECRET_KEY}")]);
@@ -187,10 +190,11 @@ fn increment_is_small() -> anyhow::Result<()> {
     const KEYS: usize = 100_000;
     supervise!();
     super::require_programs()?;
-    let (cluster, directory) = (TestCluster::start(3)?, tempfile::tempdir()?);
+    let cluster = TestCluster::start(3)?;
+    let directory = tempfile::tempdir()?;
     let server = Server::rclone(directory.path(), &cluster)?;
-    let (mut shell, mut redis) =
-        (drill::shell(&cluster, server.environment.clone()), RawClient::connect(cluster.redis(0))?);
+    let mut shell = drill::shell(&cluster, server.environment.clone());
+    let mut redis = RawClient::connect(cluster.redis(0))?;
     let mut write = |keys: usize| {
         (0..keys).step_by(500).try_for_each(|first| {
             let set = |key| {

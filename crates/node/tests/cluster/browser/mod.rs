@@ -56,7 +56,8 @@ impl Browser {
 
     /// Opens `url`, performs the steps that `look.mjs` describes, and saves screenshots once `expected` appears.
     fn check(&self, name: &str, url: &str, steps: &[&str], expected: &str) -> anyhow::Result<()> {
-        let (script, picture) = (self.directory.join("look.mjs"), self.directory.join(name));
+        let script = self.directory.join("look.mjs");
+        let picture = self.directory.join(name);
         let args = [text(&script)?, self.program.trim(), url, text(&picture)?, expected];
         output("node", &[&args[..], steps].concat()).with_context(|| name.to_owned())?;
         println!("{name}: {}-*.png", picture.display());
@@ -119,7 +120,8 @@ fn load(mut client: RawClient, is_done: &AtomicBool) -> anyhow::Result<()> {
 }
 
 fn check_pages(browser: &Browser, node: &HttpClient) -> anyhow::Result<()> {
-    let (home, data) = (node.address("/"), node.address("/console/data"));
+    let home = node.address("/");
+    let data = node.address("/console/data");
     browser.check("data", &home, &["Data"], "Redis databases")?;
     browser.check("keys", &data, &["0", "Prefix=item:", "Filter", "Next page"], "First page")?;
     let search = ["unfinished", "0", "Prefix=item:", "Filter"];
@@ -155,7 +157,8 @@ fn check_pages(browser: &Browser, node: &HttpClient) -> anyhow::Result<()> {
 fn check_changes_and_failures(browser: &Browser) -> anyhow::Result<()> {
     let mut nodes = TestCluster::builder(4).plaintext().start()?;
     let first = nodes.http(0);
-    let (home, plan) = (first.address("/"), first.address("/console/nodes"));
+    let home = first.address("/");
+    let plan = first.address("/console/nodes");
     first.put("/buckets/fruit/keys/apple", &[], b"red")?.assert_status(204)?;
 
     nodes.kill(3)?;

@@ -82,7 +82,9 @@ impl Client {
         match response.status {
             204 => {
                 let count = |name| receipt(&response, name);
-                let (acks, fallbacks, synced) = (count("acks"), count("fallbacks"), count("synced"));
+                let acks = count("acks");
+                let fallbacks = count("fallbacks");
+                let synced = count("synced");
                 let acked = json!({ "at": self.history.now(), "acks": acks, "fallbacks": fallbacks, "synced": synced });
                 self.history.end_write(id, json!({ "acked": acked }));
                 if let Some(context) = response.header("x-gramme-context") {

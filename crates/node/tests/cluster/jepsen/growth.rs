@@ -48,7 +48,8 @@ impl Growth {
     /// to 1.
     pub(super) fn record(&mut self, cluster: &TestCluster, part: f64) -> anyhow::Result<()> {
         let peak = &mut self.0[((part * 4.0) as usize).min(3)];
-        let (mut memory, mut disk) = (0, 0);
+        let mut memory = 0;
+        let mut disk = 0;
         for at in 0..cluster.nodes() {
             memory += rss_bytes(cluster.node_pid(at))?;
             let data = cluster.node_dir(at).join("data");

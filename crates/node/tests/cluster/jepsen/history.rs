@@ -47,7 +47,8 @@ impl HistoryRecorder {
             // Expiry times have millisecond precision.
             write["expires"] = (sent + ttl - 1_000).into();
         }
-        (write["sent"], write["outcome"]) = (sent.into(), "unknown".into());
+        write["sent"] = sent.into();
+        write["outcome"] = "unknown".into();
         writes.push(write);
         writes.len() as u64
     }

@@ -115,7 +115,8 @@ fn inject_faults(
     rng: &mut StdRng,
     growth: &mut Growth,
 ) -> anyhow::Result<String> {
-    let (started_at, mut counts) = (Instant::now(), BTreeMap::<Fault, u32>::new());
+    let started_at = Instant::now();
+    let mut counts = BTreeMap::<Fault, u32>::new();
     while started_at.elapsed() < duration {
         growth.record(cluster, started_at.elapsed().as_secs_f64() / duration.as_secs_f64())?;
         let fault = faults[rng.random_range(0..faults.len())];

@@ -87,7 +87,8 @@ impl History {
 
     /// Returns `true` if a single register could have produced the history.
     pub(super) fn is_linearizable(&self) -> bool {
-        let (mut actions, mut unknown) = (Vec::new(), Vec::new());
+        let mut actions = Vec::new();
+        let mut unknown = Vec::new();
         for &event in &self.events {
             let (Event::Sent(index) | Event::Answered(index)) = event;
             let (request, outcome) = self.operations[index];
@@ -165,7 +166,8 @@ mod tests {
 
     #[test]
     fn unknown_write_takes_effect_at_most_once() {
-        let (unknown, seen) = ((Write(1), Unknown), (Read, Found(Some(1))));
+        let unknown = (Write(1), Unknown);
+        let seen = (Read, Found(Some(1)));
         assert!(is_linearizable(&[unknown, (Read, Found(None))]));
         assert!(is_linearizable(&[unknown, (Write(2), Applied), seen]));
         assert!(!is_linearizable(&[unknown, seen, (Write(2), Applied), seen]));

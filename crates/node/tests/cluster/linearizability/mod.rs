@@ -102,7 +102,9 @@ fn inject_faults(
     duration: Duration,
     is_stopped: &AtomicBool,
 ) -> anyhow::Result<BTreeMap<Fault, u32>> {
-    let (started_at, mut round, mut counts) = (Instant::now(), Fault::ALL, BTreeMap::new());
+    let started_at = Instant::now();
+    let mut round = Fault::ALL;
+    let mut counts = BTreeMap::new();
     loop {
         for fault in round {
             std::thread::sleep(Duration::from_millis(rand::random_range(200..1_000)));

@@ -138,7 +138,8 @@ fn fail_over(cluster: &mut TestCluster, client: &mut Command, fault: Fault) -> a
             .is_ok()
     };
     let victim = (0..3).find(has_subscriber).context("no node has the subscriber")?;
-    let (mut publisher, started_at) = (RawClient::connect(cluster.redis((victim + 1) % 3))?, Instant::now());
+    let mut publisher = RawClient::connect(cluster.redis((victim + 1) % 3))?;
+    let started_at = Instant::now();
     match fault {
         Fault::Kill => cluster.kill(victim)?,
         Fault::Stop => cluster.stop(victim, Signal::TERM)?,
@@ -173,7 +174,8 @@ fn frameworks_keep_large_values() -> anyhow::Result<()> {
     supervise!(TIMEOUT);
     let packages = install()?;
     require_php()?;
-    let (mut cluster, address) = (TestCluster::start(3)?, format!("127.0.0.1:{}", free_port()?));
+    let mut cluster = TestCluster::start(3)?;
+    let address = format!("127.0.0.1:{}", free_port()?);
     let _haproxy = start_haproxy(&cluster, &address)?;
     let url = cluster.redis(0).redis_url(0).replace(&cluster.redis(0).address, &address);
     let mut programs = Vec::new();

@@ -68,7 +68,8 @@ fn check_shares(cluster: &TestCluster) -> anyhow::Result<()> {
     wait_until_all_coordinate(cluster)?;
     let count = |at| cluster.http(at).stat("puts_coordinated_total");
     let counts = || (0..cluster.nodes()).map(count).collect::<anyhow::Result<Vec<_>>>();
-    let (before, mut client) = (counts()?, RawClient::connect(cluster.redis(0))?);
+    let before = counts()?;
+    let mut client = RawClient::connect(cluster.redis(0))?;
     for batch in 0..10 {
         let commands: String = (0..COMMANDS / 10).map(|key| format!("INCR share:{batch}:{key}\n")).collect();
         client.expect(&commands, &":1|".repeat(COMMANDS as usize / 10))?;
@@ -159,7 +160,8 @@ fn with_load(
     clients: Vec<RawClient>,
     action: impl FnOnce(&mut TestCluster) -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
-    let (load, config) = (&Load::default(), Config::from_cluster_json(&cluster.cluster_json())?);
+    let load = &Load::default();
+    let config = Config::from_cluster_json(&cluster.cluster_json())?;
     std::thread::scope(|scope| {
         let mut threads: Vec<_> =
             clients.into_iter().map(|client| scope.spawn(|| load.run_redis(client))).collect();

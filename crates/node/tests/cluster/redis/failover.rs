@@ -66,7 +66,8 @@ fn clients_leave_isolated_node() -> anyhow::Result<()> {
     supervise!();
     let cluster = TestCluster::builder(3).proxy().start()?;
     (0..3).try_for_each(|at| wait_until_master(&cluster, at))?;
-    let (client, subscriber) = (RawClient::connect(cluster.redis(0))?, subscribe(cluster.redis(0), "news")?);
+    let client = RawClient::connect(cluster.redis(0))?;
+    let subscriber = subscribe(cluster.redis(0), "news")?;
     let mut listener = RawClient::connect(cluster.redis(1))?;
     listener.expect("PUBLISH +switch-master forged", "-NOPERM")?;
     listener.expect(&format!("{ASK}\nSUBSCRIBE +switch-master"), "*2|")?;
@@ -164,7 +165,8 @@ fn slot_map_names_coordinators() -> anyhow::Result<()> {
     supervise!();
     let mut cluster = TestCluster::builder(3).setting("redis_cluster_mode", true).start()?;
     wait_for_reply(cluster.redis(0), "CLUSTER INFO", "cluster_size:3")?;
-    let (map, mut any) = (slot_map(cluster.redis(0))?, RawClient::connect(cluster.redis(0))?);
+    let map = slot_map(cluster.redis(0))?;
+    let mut any = RawClient::connect(cluster.redis(0))?;
     any.expect("READONLY\nCLUSTER KEYSLOT foo", "+OK|:12182|")?;
     ensure!(any.query("INFO")?.contains("|cluster_enabled:1|"));
     ensure!(any.query("CLUSTER NODES")?.matches("master - 0 0 0 connected ").count() == 3);
@@ -175,7 +177,8 @@ fn slot_map_names_coordinators() -> anyhow::Result<()> {
     let mut clients = (0..3).map(connect).collect::<anyhow::Result<BTreeMap<_, _>>>()?;
     let count = |name| (0..3).map(|at| cluster.http(at).stat(name)).sum::<anyhow::Result<u64>>();
     let mut is_direct = || {
-        let (forwarded, coordinated) = (count("puts_forwarded_total")?, count("puts_coordinated_total")?);
+        let forwarded = count("puts_forwarded_total")?;
+        let coordinated = count("puts_coordinated_total")?;
         for key in 0..50 {
             let slot: usize =
                 any.query(&format!("CLUSTER KEYSLOT {key}"))?.trim_matches([':', '|']).parse()?;

@@ -136,8 +136,8 @@ fn block_reads_one_value_although_its_replies_wait_for_memory() -> anyhow::Resul
     supervise!();
     let cluster = TestCluster::start(1)?;
     set_strict_keys(&cluster.http(0), "strict")?;
-    let (mut reader, mut writer) =
-        (RawClient::connect(cluster.redis(0))?, RawClient::connect(cluster.redis(0))?);
+    let mut reader = RawClient::connect(cluster.redis(0))?;
+    let mut writer = RawClient::connect(cluster.redis(0))?;
     let values = reply_limit(&mut writer)? / 1_000_000;
     for key in ["plain", "strict"] {
         writer.expect(
@@ -194,7 +194,8 @@ fn small_requests_do_not_wait_for_exhausted_memory() -> anyhow::Result<()> {
     client.expect(&format!("SET large {}", "x".repeat(1_000_000)), "+OK|")?;
     let pool_bytes = 2 * reply_limit(&mut client)?;
     drop(client);
-    let (http, share) = (dev.http(0), pool_bytes - pool_bytes / 4);
+    let http = dev.http(0);
+    let share = pool_bytes - pool_bytes / 4;
     let evicted = http.stat("client_rejections_total/slow_client")?;
     let mut uploads = Vec::new();
     // The last upload continues outside the pool.
@@ -275,7 +276,8 @@ fn unsupported_commands_are_counted_and_logged() -> anyhow::Result<()> {
 fn only_oversized_commands_are_rejected() -> anyhow::Result<()> {
     supervise!();
     let dev = TestCluster::start(3)?;
-    let (mut client, half) = (RawClient::connect(dev.redis(0))?, "x".repeat(1 << 19));
+    let mut client = RawClient::connect(dev.redis(0))?;
+    let half = "x".repeat(1 << 19);
     client.expect(
         &format!("SET k {half}{half}x\nPING"),
         "-TOOLARGE a value must have at most 1048576 bytes (max_value_bytes)|+PONG|",
@@ -300,7 +302,8 @@ fn only_oversized_commands_are_rejected() -> anyhow::Result<()> {
 }
 
 fn collection_may_have_16_mib(dev: &TestCluster) -> anyhow::Result<()> {
-    let (mut writer, mut reader) = (RawClient::connect(dev.redis(0))?, RawClient::connect(dev.redis(1))?);
+    let mut writer = RawClient::connect(dev.redis(0))?;
+    let mut reader = RawClient::connect(dev.redis(1))?;
     let value = "x".repeat(1_000_000);
     let fields: Vec<String> = (0..16).map(|number| format!("f{number} {value}")).collect();
     // These are the commands of an import.
@@ -322,7 +325,8 @@ fn collection_may_have_16_mib(dev: &TestCluster) -> anyhow::Result<()> {
 fn full_collection_works_on_smallest_node() -> anyhow::Result<()> {
     supervise!();
     let dev = TestCluster::builder(1).setting("max_memory_mib", 256).start()?;
-    let (mut client, value) = (RawClient::connect(dev.redis(0))?, "x".repeat(1 << 20));
+    let mut client = RawClient::connect(dev.redis(0))?;
+    let value = "x".repeat(1 << 20);
     // About 1,200 bytes of the 2 MiB remain.
     client.expect(&format!("HSET t e {value} f {}", &value[1_300..]), ":2|")?;
     client.expect(&format!("HSET t a 1\nHSET t g {value:.2000}"), ":1|-TOOLARGE ")?;
@@ -350,8 +354,8 @@ fn users_are_limited_to_their_databases() -> anyhow::Result<()> {
     let add = |args: &[&str]| dev.admin(0, &[&["user", "add"], args].concat());
     let mut client = RawClient::connect(dev.redis(0))?;
     client.expect("PING", "+PONG|")?;
-    let (root, web) =
-        (add(&["root", "--role", "admin"])?, add(&["web", "--role", "write", "--bucket", "1"])?);
+    let root = add(&["root", "--role", "admin"])?;
+    let web = add(&["web", "--role", "write", "--bucket", "1"])?;
     client.wait_until_closed()?;
     let mut client = RawClient::connect(dev.redis(0))?;
     client.expect("GET k\nHELLO 3", "-NOAUTH Authentication required.|-NOAUTH HELLO must")?;

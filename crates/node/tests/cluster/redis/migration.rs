@@ -154,8 +154,8 @@ fn keys_survive_an_import_and_an_export() -> anyhow::Result<()> {
         TestCluster::builder(1).setting("max_value_bytes", 2000).setting("max_memory_mib", 256).start()?;
     set_strict_keys(&new.http(0), "lock:*")?;
     fill(old.redis(0), KEYS)?;
-    let (mut source, mut destination) =
-        (RawClient::connect(old.redis(0))?, RawClient::connect(new.redis(0))?);
+    let mut source = RawClient::connect(old.redis(0))?;
+    let mut destination = RawClient::connect(new.redis(0))?;
     let large = "x".repeat(1_500);
     source.expect(&format!("SET string {large}{large}\nHSET hash a {large}{large}"), "+OK|:1|")?;
     let url = format!("redis://{}", old.redis(0));
@@ -205,8 +205,8 @@ fn keys_survive_an_import_and_an_export() -> anyhow::Result<()> {
 #[test]
 fn import_rejects_invalid_sources() -> anyhow::Result<()> {
     supervise!();
-    let (old, new) =
-        (TestCluster::builder(1).plaintext().start()?, TestCluster::builder(1).plaintext().start()?);
+    let old = TestCluster::builder(1).plaintext().start()?;
+    let new = TestCluster::builder(1).plaintext().start()?;
     fill(old.redis(0), 10)?;
     let url = format!("redis://{}", old.redis(0));
     let dry_run = || command(&new, &["import", "--from", &url, "--dry-run"]);
@@ -257,7 +257,8 @@ fn start_fake_redis(before: &'static str, after: &'static str) -> anyhow::Result
 fn server_state_decides_exit_code(empty: &TestCluster) -> anyhow::Result<()> {
     const LINK_DOWN: &str = "role:slave master_link_status:down";
     const LINK_UP: &str = "role:slave master_link_status:up";
-    let (import, export) = (["import", "--from"], ["export", "--to"]);
+    let import = ["import", "--from"];
+    let export = ["export", "--to"];
     let run = |direction: [&str; 2], before, after, options: &[&str], code| {
         let url = start_fake_redis(before, after)?;
         expect_exit(command(empty, &direction).arg(url).args(options), code)
@@ -293,14 +294,17 @@ fn long(reference: &str, keys: usize) -> anyhow::Result<()> {
         server.args(["--bind", "127.0.0.1", "--port", &port, "--save", ""]).current_dir(directory.path());
         let server =
             server.stdout(Stdio::null()).spawn().with_context(|| format!("cannot start {reference}"))?;
-        let (server, address) = (ChildGuard(server), Endpoint::from(&format!("127.0.0.1:{port}")));
+        let server = ChildGuard(server);
+        let address = Endpoint::from(&format!("127.0.0.1:{port}"));
         wait_for("Redis accepts connections", || RawClient::connect(&address).is_ok())?;
         anyhow::Ok((server, address))
     };
-    let ((_source, source), (_destination, destination)) = (start_redis()?, start_redis()?);
+    let (_source, source) = start_redis()?;
+    let (_destination, destination) = start_redis()?;
     let dev = TestCluster::start(3)?;
     set_strict_keys(&dev.http(0), "lock:*")?;
-    let (from, to) = (format!("redis://{source}"), format!("redis://{destination}"));
+    let from = format!("redis://{source}");
+    let to = format!("redis://{destination}");
 
     let mut client = RawClient::connect(&source)?;
     client.expect("RPUSH list a\nSETRANGE string 400000000 x\nSET  empty", ":1|:400000001|+OK|")?;
@@ -331,7 +335,9 @@ fn long(reference: &str, keys: usize) -> anyhow::Result<()> {
 
 /// Runs a migration, and prints its rate and its peak memory use.
 fn measure(label: &str, keys: usize, command: &mut Command) -> anyhow::Result<()> {
-    let (mut child, started_at, mut peak) = (ChildGuard(command.spawn()?), Instant::now(), 0);
+    let mut child = ChildGuard(command.spawn()?);
+    let started_at = Instant::now();
+    let mut peak = 0;
     while child.0.try_wait()?.is_none() {
         // The process may have just exited.
         peak = rss_bytes(child.0.id()).unwrap_or(0).max(peak);

@@ -28,7 +28,8 @@ fn data_types_converge_after_a_network_partition() -> anyhow::Result<()> {
     let clients: Vec<_> =
         (0..3).map(|at| Client { node: cluster.redis(at).clone(), protocol: 2 + at % 2 }).collect();
     let node = cluster.address(1).to_owned();
-    let (data, old) = (cluster.node_dir(0).join("data"), cluster.node_dir(0).join("old"));
+    let data = cluster.node_dir(0).join("data");
+    let old = cluster.node_dir(0).join("old");
     cluster.run(&["props", "--type", "redis", "0", "w=all", "--endpoint", &node])?;
     play(&clients, |side, _| side == "first")?;
     cluster.run(&["props", "--type", "redis", "0", "r=1", "w=1", "--endpoint", &node])?;

@@ -38,7 +38,8 @@ const STEPS: [(usize, &str); 22] = [
 
 /// Checks that a node and a Redis server have the same replies and messages.
 pub(super) fn compare(node: &Endpoint, reference: &Endpoint, version: u8) -> anyhow::Result<()> {
-    let (actual, expected) = (transcript(node, version)?, transcript(reference, version)?);
+    let actual = transcript(node, version)?;
+    let expected = transcript(reference, version)?;
     for (((_, commands), actual), expected) in STEPS.iter().zip(actual).zip(expected) {
         ensure!(actual == expected, "RESP{version} {commands:?}: got {actual}, expected {expected}");
     }
@@ -67,7 +68,8 @@ fn transcript(address: &Endpoint, version: u8) -> anyhow::Result<Vec<String>> {
 fn messages_reach_subscribers_on_other_nodes() -> anyhow::Result<()> {
     supervise!();
     let dev = TestCluster::start(3)?;
-    let (mut publisher, mut named) = (RawClient::connect(dev.redis(0))?, subscribe(dev.redis(1), "news")?);
+    let mut publisher = RawClient::connect(dev.redis(0))?;
+    let mut named = subscribe(dev.redis(1), "news")?;
     let mut by_pattern = RawClient::connect(dev.redis(2))?;
     by_pattern.query("HELLO 3")?;
     by_pattern.expect("PSUBSCRIBE n*", ">3|$10|psubscribe|$2|n*|:1|")?;
@@ -134,7 +136,8 @@ fn scripts_publish(client: &mut RawClient, subscriber: &mut RawClient) -> anyhow
 fn killed_client_receives_the_replies_of_applied_commands() -> anyhow::Result<()> {
     supervise!();
     let dev = TestCluster::start(3)?;
-    let (mut operator, mut subscriber) = (RawClient::connect(dev.redis(0))?, subscribe(dev.redis(0), "a")?);
+    let mut operator = RawClient::connect(dev.redis(0))?;
+    let mut subscriber = subscribe(dev.redis(0), "a")?;
     let list = operator.query("CLIENT LIST TYPE pubsub")?;
     ensure!(list.matches("addr=").count() == 2 && list.contains(" flags=P db=0 sub=1 "), "{list}");
     operator.expect("CLIENT KILL TYPE pubsub\nCLIENT KILL 192.0.2.1:1", ":1|-ERR No such client|")?;

@@ -53,7 +53,8 @@ fn as_redis(version: u8) -> anyhow::Result<()> {
     client.expect(&format!("HELLO {version}"), if version == 2 { "*14|" } else { "%7|" })?;
     for (command, replies) in include_str!("replies.txt").lines().map_while(|line| line.split_once(" => ")) {
         let (two, three) = replies.split_once("    [3] ").unwrap_or((replies, replies));
-        let (expected, mut reply) = (if version == 2 { two } else { three }, client.query(command)?);
+        let expected = if version == 2 { two } else { three };
+        let mut reply = client.query(command)?;
         if command == "QUIT" {
             reply += &client.reply()?;
         }
@@ -113,7 +114,8 @@ fn scan_continues_on_any_node() -> anyhow::Result<()> {
     let pairs: String = (0..500).map(|number| format!(" k{number} v")).collect();
     RawClient::connect(dev.redis(0))?
         .expect(&format!("SELECT 2\nMSET{pairs}\nSADD ks m\nDBSIZE"), "+OK|+OK|:1|:501|")?;
-    let (mut cursor, mut seen) = ("0".to_owned(), BTreeSet::new());
+    let mut cursor = "0".to_owned();
+    let mut seen = BTreeSet::new();
     for page in 0.. {
         let reply = RawClient::connect(dev.redis(page % 3))?
             .query(&format!("SELECT 2\nSCAN {cursor} COUNT 50 TYPE string"))?;
@@ -141,7 +143,8 @@ fn keys_are_accessible_over_http_and_in_backups() -> anyhow::Result<()> {
 }
 
 fn over_http(dev: &TestCluster) -> anyhow::Result<()> {
-    let (http, mut client) = (dev.http(0), RawClient::connect(dev.redis(0))?);
+    let http = dev.http(0);
+    let mut client = RawClient::connect(dev.redis(0))?;
     let path = |key: &str| format!("/types/redis/buckets/0/keys/{key}");
     let post = |key, body: &str| {
         http.send(
@@ -193,13 +196,13 @@ fn over_http(dev: &TestCluster) -> anyhow::Result<()> {
 
 /// Checks that values and expiry times are restored from a backup and from an export.
 fn backup_and_export(dev: &TestCluster) -> anyhow::Result<()> {
-    let (backup, export) = (dev.state.path().join("backup"), dev.state.path().join("export"));
+    let backup = dev.state.path().join("backup");
+    let export = dev.state.path().join("export");
     dev.run(&["backup", "--create", text(&backup)?])?;
     std::fs::write(&export, dev.run(&["export"])?)?;
-    let (mut client, reads) = (
-        RawClient::connect(dev.redis(0))?,
-        "SMEMBERS cart\nPEXPIRETIME cart\nGET views\nHSTRLEN ann f\nHGET ann n\nZRANGE board 0 -1 WITHSCORES",
-    );
+    let mut client = RawClient::connect(dev.redis(0))?;
+    let reads =
+        "SMEMBERS cart\nPEXPIRETIME cart\nGET views\nHSTRLEN ann f\nHGET ann n\nZRANGE board 0 -1 WITHSCORES";
     let before = client.query(reads)?;
     for back in [&["restore", text(&backup)?, "--db", "0"][..], &["import", text(&export)?]] {
         client.expect("DEL cart views ann board", ":4|")?;

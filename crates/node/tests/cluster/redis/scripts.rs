@@ -46,7 +46,8 @@ fn runaway_scripts_are_stopped_on_idle_machine() -> anyhow::Result<()> {
     supervise!();
     // With one node, the other keys have the same coordinator.
     let dev = TestCluster::start(1)?;
-    let (mut hostile, mut other) = (RawClient::connect(dev.redis(0))?, RawClient::connect(dev.redis(0))?);
+    let mut hostile = RawClient::connect(dev.redis(0))?;
+    let mut other = RawClient::connect(dev.redis(0))?;
     hostile.expect("SET k kept", "+OK|")?;
     let mut most_rounds = 0;
     for source in ENDLESS.into_iter().chain(GREEDY) {
@@ -97,7 +98,8 @@ fn script_cache_is_shared_by_all_nodes() -> anyhow::Result<()> {
     const DIGEST: &str = "61636018f4e6b5817b89791bbed242f93fa089e3";
     let dev = TestCluster::start(3)?;
     let mut clients = connect(&dev, 0..3)?;
-    let (exists, call) = (format!("SCRIPT EXISTS {DIGEST}"), format!("EVALSHA {DIGEST} 1 calls"));
+    let exists = format!("SCRIPT EXISTS {DIGEST}");
+    let call = format!("EVALSHA {DIGEST} 1 calls");
     // The second round loads a script that was flushed.
     for round in 0..2 {
         // A node must not remember that the script was missing.
@@ -118,7 +120,8 @@ fn script_cache_is_shared_by_all_nodes() -> anyhow::Result<()> {
 /// Checks that a script reaches other nodes once it is used again, although one-off scripts exhaust the client's quota.
 fn used_script_is_stored_despite_flood(clients: &mut [RawClient]) -> anyhow::Result<()> {
     let source = |number: u32, bytes: usize| format!("return({number})--{}", "x".repeat(bytes));
-    let (used, mut number) = (source(0, 100_000), 0);
+    let used = source(0, 100_000);
+    let mut number = 0;
     let mut one_off = |client: &mut RawClient| {
         number += 1;
         client.expect(&eval(&source(number, 60_000), "0"), ":")
@@ -148,7 +151,8 @@ fn used_script_stays_known(
         format!("/types/redis/buckets/gramme:scripts:{}/keys/{digest}", &user_hash["$40|".len()..][..40]);
     let expiry = || httpdate::parse_http_date(dev.http(0).get(&path).ok()?.header("x-gramme-expires")?).ok();
     wait_for("the script is stored", || expiry().is_some())?;
-    let (first_expiry, call) = (expiry(), format!("EVALSHA {digest} 1 calls"));
+    let first_expiry = expiry();
+    let call = format!("EVALSHA {digest} 1 calls");
     for client in clients.iter_mut() {
         dev.http(0)
             .send("PUT", &format!("{path}?touch=true"), &[("x-gramme-expires", "600")], b"")?
@@ -222,7 +226,8 @@ fn any_key(client: &mut RawClient) -> anyhow::Result<()> {
 fn computed_key(client: &mut RawClient) -> anyhow::Result<()> {
     for suffix in ["table.concat(redis.call('TIME'), '.')", "math.random(1e9)"] {
         let source = format!("return redis.call('INCR', 'computed:' .. {suffix})");
-        let (declared, keyless) = (eval(&source, "1 unused"), eval(&source, "0"));
+        let declared = eval(&source, "1 unused");
+        let keyless = eval(&source, "0");
         client.expect(&format!("{declared}\n{keyless}\n{declared}"), ":1|:1|:1|")?;
         // Both calls get the same key, and therefore run as one transaction.
         client.expect(&format!("MULTI\n{declared}\n{declared}\nEXEC"), "+OK|+QUEUED|+QUEUED|*2|:1|:2|")?;

@@ -32,7 +32,8 @@ fn patterns_cannot_change_for_existing_keys() -> anyhow::Result<()> {
         ensure!(error.contains(reason), "{error}");
         Ok(())
     };
-    let (mut one, mut other) = (RawClient::connect(cluster.redis(0))?, RawClient::connect(cluster.redis(1))?);
+    let mut one = RawClient::connect(cluster.redis(0))?;
+    let mut other = RawClient::connect(cluster.redis(1))?;
 
     let locks = r#"{"props":{"strict_keys":"lock:*"}}"#;
     one.expect("SET lock:old 1", "+OK|")?;
@@ -208,7 +209,8 @@ fn stored_result_is_private(client: &mut RawClient, key: &str) -> anyhow::Result
 }
 
 fn stored_result_does_not_cross_barrier(client: &mut RawClient) -> anyhow::Result<()> {
-    let (first, second) = ("SUNIONSTORE first s none", "SUNIONSTORE second s none");
+    let first = "SUNIONSTORE first s none";
+    let second = "SUNIONSTORE second s none";
     let mut block = |commands: &[&str], replies: &str| {
         let queued = "+QUEUED|".repeat(commands.len());
         client.expect(&format!("MULTI\n{}\nEXEC", commands.join("\n")), &format!("+OK|{queued}{replies}"))
@@ -238,7 +240,8 @@ fn listings_include_strict_and_plain_keys() -> anyhow::Result<()> {
     let cluster = TestCluster::start(3)?;
     let [mut one, mut other] = strict_clients(&cluster)?;
     // Neither path is the side that the name refers to.
-    let (node, twin) = (cluster.http(0), "/types/redis/buckets/0/keys/lock:hidden?hidden=true");
+    let node = cluster.http(0);
+    let twin = "/types/redis/buckets/0/keys/lock:hidden?hidden=true";
     node.put("/types/strict/buckets/0/keys/hidden", &[], b"1")?.assert_status(204)?;
     node.put(twin, &[], b"1")?.assert_error(400, "key-is-strict")?;
     node.send("DELETE", twin, &[], &[])?.assert_status(204)?;
@@ -250,7 +253,8 @@ fn listings_include_strict_and_plain_keys() -> anyhow::Result<()> {
     let sets: Vec<String> = names.iter().map(|name| format!("SET {name} 1")).collect();
     one.expect(&sets.join("\n"), &"+OK|".repeat(names.len()))?;
     other.expect("DBSIZE\nKEYS *149", ":300|*2|")?;
-    let (mut cursor, mut found) = ("0".to_owned(), Vec::new());
+    let mut cursor = "0".to_owned();
+    let mut found = Vec::new();
     for call in 0.. {
         let client = if call % 2 == 0 { &mut one } else { &mut other };
         let reply = client.query(&format!("SCAN {cursor}"))?;

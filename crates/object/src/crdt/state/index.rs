@@ -105,7 +105,8 @@ impl CrdtState {
 
     /// Returns up to `count` random members of a set, or `None` if there is no index.
     pub(crate) fn indexed_sample(&self, count: usize, seed: u64) -> Option<Vec<Bytes>> {
-        let (ranking, start) = (self.index.ranking()?, (random_score(&[], seed), Bytes::new()));
+        let ranking = self.index.ranking()?;
+        let start = (random_score(&[], seed), Bytes::new());
         let from_start = ranking.range(start.clone()..).chain(ranking.range(..start));
         Some(from_start.take(count).map(|(_, name)| name.clone()).collect())
     }

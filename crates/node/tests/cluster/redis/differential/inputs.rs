@@ -123,7 +123,8 @@ mod tests {
 
     #[test]
     fn data_files_are_well_formed() {
-        let (grammar, mut rng) = (Grammar::load(&[]).unwrap(), StdRng::seed_from_u64(0));
+        let grammar = Grammar::load(&[]).unwrap();
+        let mut rng = StdRng::seed_from_u64(0);
         let commands = grammar.sections.values().flatten().map(|template| template.text);
         for text in commands.chain(grammar.placeholders.values().flatten().copied()) {
             words(&grammar.expand(text, "k", &mut rng).unwrap()).unwrap();

@@ -56,7 +56,8 @@ fn run(reference: &str, seed: u64, keys: usize) -> anyhow::Result<()> {
     let release =
         output(reference, &["--version"]).context("--reference must be Valkey, or Redis 7 or later")?;
     println!("seed {seed}, reference {}", release.trim());
-    let (port, directory) = (free_port()?.to_string(), tempfile::tempdir()?);
+    let port = free_port()?.to_string();
+    let directory = tempfile::tempdir()?;
     let mut server = Command::new(reference);
     server.args(["--bind", "127.0.0.1", "--port", &port, "--save", ""]).current_dir(directory.path());
     let _server = ChildGuard(server.stdout(Stdio::null()).spawn()?);
@@ -69,10 +70,12 @@ fn run(reference: &str, seed: u64, keys: usize) -> anyhow::Result<()> {
             missing.push(word);
         }
     }
-    let (grammar, scripts) = (Grammar::load(&missing)?, inputs::scripts(&missing)?);
+    let grammar = Grammar::load(&missing)?;
+    let scripts = inputs::scripts(&missing)?;
     // The reference has no password, which affects the replies after `RESET`.
     let dev = TestCluster::builder(NODES).plaintext().start()?;
-    let (mut rng, mut mismatches) = (StdRng::seed_from_u64(seed), BTreeMap::new());
+    let mut rng = StdRng::seed_from_u64(seed);
+    let mut mismatches = BTreeMap::new();
     for version in [2, 3] {
         super::pubsub::compare(dev.redis(0), &address, version)?;
         let mut clients = Vec::new();
@@ -145,7 +148,9 @@ impl<'a> Tester<'a> {
         count: usize,
         step: impl Fn(&mut Self) -> anyhow::Result<()>,
     ) -> anyhow::Result<()> {
-        (self.key, self.history, self.has_diverged) = (key, Vec::new(), false);
+        self.key = key;
+        self.history = Vec::new();
+        self.has_diverged = false;
         for _ in 0..count {
             self.turn = (self.turn + 1) % NODES;
             let result = step(self).and_then(|()| self.compare_state());
@@ -218,7 +223,8 @@ impl<'a> Tester<'a> {
                 let grammar = self.grammar;
                 let Template { text, comparison } = choose(grammar.section("interference"), self.rng);
                 self.subject = format!("WATCH and {text}");
-                let (command, watcher) = (self.expand(text)?, self.turn);
+                let command = self.expand(text)?;
+                let watcher = self.turn;
                 // A client's own writes also abort its transaction.
                 self.turn = self.rng.random_range(0..NODES);
                 self.send(&command, comparison)?;
@@ -258,7 +264,8 @@ impl<'a> Tester<'a> {
     }
 
     fn compare_state(&mut self) -> anyhow::Result<()> {
-        let (grammar, length) = (self.grammar, self.history.len());
+        let grammar = self.grammar;
+        let length = self.history.len();
         for Template { text, comparison } in grammar.section("state") {
             let command = self.expand(text)?;
             self.send(&command, comparison)?;
