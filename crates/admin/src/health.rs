@@ -1012,8 +1012,12 @@ mod tests {
     #[test]
     fn messages_use_ids_when_names_are_ambiguous() {
         let mut status = three_nodes();
-        status.nodes.iter_mut().for_each(|node| node.name = "x".to_owned());
-        status.nodes[1..].iter_mut().for_each(|node| node.state = NodeState::Down);
+        for node in status.nodes.iter_mut() {
+            node.name = "x".to_owned();
+        }
+        for node in status.nodes[1..].iter_mut() {
+            node.state = NodeState::Down;
+        }
         evaluate(&mut status, true);
         assert_eq!(codes(&status), [CheckCode::NoMajority, CheckCode::DuplicateNodeName]);
         let text = &status.checks[0].message;
@@ -1061,7 +1065,9 @@ mod tests {
             let mut status = three_nodes();
             status.node.clone_from(&status.nodes[0].id);
             status.nodes[0].quorum_eligible = Some(is_verified);
-            status.nodes[1..].iter_mut().for_each(|node| node.state = NodeState::Down);
+            for node in status.nodes[1..].iter_mut() {
+                node.state = NodeState::Down;
+            }
             evaluate(&mut status, false);
             assert_eq!(status.checks[0].message.contains("unverified"), !is_verified);
         }
@@ -1071,7 +1077,9 @@ mod tests {
     fn members_are_not_ineligible_before_first_heartbeat() {
         for (eligible, expected) in [(None, vec![]), (Some(false), vec![CheckCode::NodesIneligible])] {
             let mut status = three_nodes();
-            status.nodes.iter_mut().for_each(|node| node.quorum_eligible = eligible);
+            for node in status.nodes.iter_mut() {
+                node.quorum_eligible = eligible;
+            }
             evaluate(&mut status, true);
             assert_eq!(codes(&status), expected);
         }

@@ -230,7 +230,9 @@ impl<H: Ord + Clone> Permit<H> {
     fn release(&mut self, amount: u64) {
         self.amount -= amount;
         let granted = self.pool.usage().release(self.pool.total, &self.client, amount);
-        granted.into_iter().for_each(Waker::wake);
+        for waker in granted {
+            waker.wake();
+        }
     }
 }
 

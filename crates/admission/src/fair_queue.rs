@@ -138,7 +138,9 @@ mod tests {
     #[test]
     fn idle_connection_overtakes_busy_connections_of_same_user() {
         let mut queue = FairQueue::default();
-        (0..1_000).for_each(|number| queue.push(&[1, number % 8], ([1, number % 8], 20)));
+        for number in 0..1_000 {
+            queue.push(&[1, number % 8], ([1, number % 8], 20));
+        }
         for _ in 0..20 {
             serve(&mut queue, 11);
             queue.push(&[1, 99], ([1, 99], 1));
@@ -150,7 +152,9 @@ mod tests {
     fn new_clients_neither_starve_old_client_nor_accumulate() {
         let mut queue = FairQueue::default();
         let mut turns = 0;
-        (0..1_000).for_each(|_| queue.push(&[0, 0], ([0, 0], 5)));
+        for _ in 0..1_000 {
+            queue.push(&[0, 0], ([0, 0], 5));
+        }
         for user in 1..1_000 {
             // One new client is always waiting.
             if queue.len() == 1_000 - turns {

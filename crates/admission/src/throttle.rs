@@ -208,7 +208,9 @@ mod tests {
     const CONFIG: ThrottleConfig = ThrottleConfig { min_rate: 100, max_rate: 800, target_p99: 1_000 };
 
     fn run_period(throttle: &mut AdaptiveThrottle, micros: u64) -> u64 {
-        (0..200).for_each(|_| throttle.record_latency(micros));
+        for _ in 0..200 {
+            throttle.record_latency(micros);
+        }
         throttle.update_rate(0)
     }
 
@@ -226,7 +228,9 @@ mod tests {
     #[test]
     fn shards_share_one_rate() {
         let [mut leader, mut other] = [CONFIG; 2].map(AdaptiveThrottle::new);
-        (0..200).for_each(|_| other.record_latency(5_000));
+        for _ in 0..200 {
+            other.record_latency(5_000);
+        }
         for expected in [400, 800] {
             leader.take_latencies(&mut other);
             leader.update_rate(0);
@@ -238,11 +242,19 @@ mod tests {
     #[test]
     fn rate_follows_p99_latency() {
         let mut throttle = AdaptiveThrottle::new(CONFIG);
-        (0..995).for_each(|_| throttle.record_latency(100));
-        (0..5).for_each(|_| throttle.record_latency(50_000));
+        for _ in 0..995 {
+            throttle.record_latency(100);
+        }
+        for _ in 0..5 {
+            throttle.record_latency(50_000);
+        }
         assert_eq!(throttle.update_rate(0), 800);
-        (0..970).for_each(|_| throttle.record_latency(100));
-        (0..30).for_each(|_| throttle.record_latency(50_000));
+        for _ in 0..970 {
+            throttle.record_latency(100);
+        }
+        for _ in 0..30 {
+            throttle.record_latency(50_000);
+        }
         assert_eq!(throttle.update_rate(0), 400);
         assert!(throttle.p99().abs_diff(50_000) < 5_000, "{}", throttle.p99());
     }
@@ -252,11 +264,15 @@ mod tests {
         let mut throttle = AdaptiveThrottle::new(CONFIG);
         while run_period(&mut throttle, 5_000) > CONFIG.min_rate {}
         for _ in 0..10 {
-            (0..31).for_each(|_| throttle.record_latency(40_000));
+            for _ in 0..31 {
+                throttle.record_latency(40_000);
+            }
             throttle.update_rate(0);
         }
         assert_eq!((throttle.rate(), throttle.p99() > CONFIG.target_p99), (CONFIG.min_rate, true));
-        (0..200).for_each(|_| throttle.record_latency(CONFIG.target_p99 - 10));
+        for _ in 0..200 {
+            throttle.record_latency(CONFIG.target_p99 - 10);
+        }
         assert!(throttle.update_rate(0) > CONFIG.min_rate, "a latency at the target is not rounded up");
         assert!(throttle.p99() <= CONFIG.target_p99);
     }

@@ -237,7 +237,9 @@ mod tests {
     #[test]
     fn record_siblings_groups_counts_above_three() {
         let mut stats = Stats::default();
-        [0, 1, 1, 3, 4, 100].into_iter().for_each(|siblings| stats.record_siblings(siblings));
+        for siblings in [0, 1, 1, 3, 4, 100] {
+            stats.record_siblings(siblings);
+        }
         assert_eq!(stats.gets_by_siblings, [1, 2, 0, 1, 2]);
     }
 }

@@ -227,9 +227,9 @@ fn drop_wasteful(packs: &mut Vec<Pack>) {
     // The smallest of too many generations always fits within the budget.
     const _: () = assert!(MAX_GENERATIONS as u64 * MAX_REWRITE_PERCENT >= 100);
     let mut generations = BTreeMap::<_, u64>::new();
-    packs
-        .iter()
-        .for_each(|pack| *generations.entry(Name::of_file(pack.name())).or_default() += pack.live_bytes);
+    for pack in packs.iter() {
+        *generations.entry(Name::of_file(pack.name())).or_default() += pack.live_bytes;
+    }
     let mut budget = generations.values().sum::<u64>() * MAX_REWRITE_PERCENT / 100;
     let mut spend = |bytes: u64| budget.checked_sub(bytes).map(|rest| budget = rest).is_some();
     while generations.len() > MAX_GENERATIONS
@@ -317,7 +317,9 @@ impl Lane<'_> {
         let is_unchanged =
             digests.clone().count() as u64 == count && digests.fold(0, u128::wrapping_add) == sum;
         if is_unchanged {
-            rows.for_each(|(_, place)| self.open[place.pack].keep(place.row));
+            for (_, place) in rows {
+                self.open[place.pack].keep(place.row);
+            }
         }
         is_unchanged
     }
@@ -368,7 +370,9 @@ impl Lane<'_> {
         let Writer { location, name, recipients, index_key, next_pack, .. } = self.writer;
         let number = next_pack.fetch_add(1, Ordering::Relaxed);
         let mut live = vec![0; self.index.len().div_ceil(8)];
-        (0..self.index.len()).for_each(|row| live[row / 8] |= 1 << (row % 8));
+        for row in 0..self.index.len() {
+            live[row / 8] |= 1 << (row % 8);
+        }
         self.finished.push(Pack {
             rows: location.write_data(format!("{name}-{number}.rows"), seal(&self.rows, recipients)?)?,
             index: location

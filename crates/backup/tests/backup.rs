@@ -107,7 +107,9 @@ impl Fixture {
                 let sum = rows.iter().map(|(_, digest)| *digest).fold(0, u128::wrapping_add);
                 if !lane.keep_leaf(hashes, rows.len() as u64, sum) {
                     rows.sort_by_key(|(row, _)| row.hash);
-                    rows.iter().for_each(|(row, digest)| lane.add(row, *digest).expect("added"));
+                    for (row, digest) in rows.iter() {
+                        lane.add(row, *digest).expect("added");
+                    }
                     read += rows.len();
                 }
             }
@@ -199,7 +201,9 @@ fn long_history_stays_readable_and_bounded() {
     }
     // Four are within the period, and one has the state at its beginning.
     assert_eq!(fixture.location.names().expect("listed").len(), 5);
-    history.values().for_each(|(manifest, data)| assert_eq!(fixture.read(manifest), *data));
+    for (manifest, data) in history.values() {
+        assert_eq!(fixture.read(manifest), *data);
+    }
     // The oldest backup reuses up to 32 generations, and each of the five adds one, which has a pack for each of four lanes.
     let packs = fixture.files("data", ".rows").len();
     assert!(packs <= (32 + 5) * 4, "{packs}");

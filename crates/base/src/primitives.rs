@@ -88,7 +88,9 @@ impl<T: Codec> Codec for Vec<T> {
 
     fn encode_to(&self, out: &mut Vec<u8>) {
         encode_length(self.len(), out);
-        self.iter().for_each(|item| item.encode_to(out));
+        for item in self.iter() {
+            item.encode_to(out);
+        }
     }
 
     fn decode_from(input: &mut Bytes) -> Result<Self, DecodeError> {
@@ -116,7 +118,9 @@ impl<A: Array<Item: Codec>> Codec for SmallVec<A> {
 
     fn encode_to(&self, out: &mut Vec<u8>) {
         encode_length(self.len(), out);
-        self.iter().for_each(|item| item.encode_to(out));
+        for item in self.iter() {
+            item.encode_to(out);
+        }
     }
 
     fn decode_from(input: &mut Bytes) -> Result<Self, DecodeError> {

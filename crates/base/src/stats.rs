@@ -59,7 +59,9 @@ impl<const N: usize> StatsField for [u64; N] {
     }
 
     fn accumulate(&mut self, other: &Self) {
-        self.iter_mut().zip(other).for_each(|(sum, value)| *sum += value);
+        for (sum, value) in self.iter_mut().zip(other) {
+            *sum += value;
+        }
     }
 }
 

@@ -40,7 +40,9 @@ pub fn main(version: &'static str, run_node: fn(&NodeArgs) -> anyhow::Result<()>
     };
     // `gramme node` reports unknown variables in its log, which may be JSON.
     if !matches!(cli.command, Command::Node(_)) {
-        environment::unknown_variables().iter().for_each(|variable| eprintln!("gramme: {variable}"));
+        for variable in environment::unknown_variables().iter() {
+            eprintln!("gramme: {variable}");
+        }
     }
     let result = match cli.command {
         Command::Dev(args) => commands::dev::run(&args),

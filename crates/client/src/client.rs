@@ -492,7 +492,11 @@ fn router(layout: Layout, zone: Option<String>, nearest: &Role) -> Result<Router
     match zone {
         Some(zone) if !zones.contains(&zone) => return Err(ConnectError::Zone { zone, zones }),
         Some(zone) => router.pin_zone(zone),
-        None => nearest.into_iter().for_each(|member| router.prefer_zone(member.zone)),
+        None => {
+            for member in nearest {
+                router.prefer_zone(member.zone);
+            }
+        }
     }
     Ok(router)
 }

@@ -200,7 +200,10 @@ impl Buckets {
     pub fn from_meta(meta: &MetaRecords, supported_version: ClusterVersion) -> Result<Self, DecodeError> {
         let mut buckets = Self::initial();
         let records = PROPERTIES.with_supported_version(supported_version).all(meta)?;
-        records.into_iter().for_each(|(_, record): (Scope, _)| buckets.insert(record));
+        for entry in records {
+            let (_, record): (Scope, _) = entry;
+            buckets.insert(record);
+        }
         Ok(buckets)
     }
 
@@ -812,8 +815,12 @@ mod tests {
         };
         let mut one = Buckets::initial();
         let mut other = Buckets::initial();
-        [1, 2].into_iter().for_each(|tiebreaker| one.apply(record(tiebreaker)));
-        [2, 1].into_iter().for_each(|tiebreaker| other.apply(record(tiebreaker)));
+        for tiebreaker in [1, 2] {
+            one.apply(record(tiebreaker));
+        }
+        for tiebreaker in [2, 1] {
+            other.apply(record(tiebreaker));
+        }
         assert_eq!(one.digest(), other.digest());
         assert_eq!(one.get(DEFAULT_TYPE, b"b").map(|properties| properties.w), Some(Quorum::Count(2)));
     }
@@ -851,7 +858,9 @@ mod tests {
     fn later_backup_wins_from_node_that_missed_records() {
         let mut buckets = Buckets::initial();
         let scope = Scope::last_backup();
-        [1_000, 2_000].into_iter().for_each(|time| change(&mut buckets, &scope, &backup(time, time)));
+        for time in [1_000, 2_000] {
+            change(&mut buckets, &scope, &backup(time, time));
+        }
         let record = Buckets::initial().next_record(&scope, None, &backup(3_000, 3_000), 1, 3);
         buckets.apply(record.expect("a valid change"));
         assert_eq!(buckets.last_backup_ms(), Some(3_000));

@@ -355,7 +355,9 @@ impl Peers {
 
     /// Discards the peers' reports that they hold no hints. After a local data loss, they must report again.
     pub fn reset_drained(&mut self) {
-        self.peers.values_mut().for_each(|peer| peer.drained_since.clear());
+        for peer in self.peers.values_mut() {
+            peer.drained_since.clear();
+        }
     }
 
     /// Returns the time since which `node` has reported no hints for any of `owners`, counting only reports

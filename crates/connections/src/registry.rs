@@ -466,7 +466,9 @@ mod tests {
     fn subscribers_are_evicted_last() {
         let connections = Connections::new(4, Arc::default(), Arc::default());
         let first: Vec<_> = std::iter::from_fn(|| log_in(&connections, "first")).collect();
-        first[..3].iter().for_each(|permit| permit.activity().set_subscribed(true));
+        for permit in first[..3].iter() {
+            permit.activity().set_subscribed(true);
+        }
         assert!(log_in(&connections, "second").is_some());
         assert_eq!(first.iter().map(is_evicted).collect::<Vec<_>>(), [false, false, false, true]);
     }

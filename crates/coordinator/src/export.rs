@@ -298,7 +298,9 @@ impl PendingExport {
         let mut found: BTreeMap<u32, Vec<RangeDigest>> = BTreeMap::new();
         for part in self.parts.values() {
             let ExportPart::Leaves(leaves) = part else { continue };
-            leaves.iter().for_each(|(number, sum)| found.entry(*number).or_default().push(*sum));
+            for (number, sum) in leaves.iter() {
+                found.entry(*number).or_default().push(*sum);
+            }
         }
         let agreed = |sums: &[RangeDigest]| {
             let is_same = sums.len() == self.parts.len() && sums.windows(2).all(|pair| pair[0] == pair[1]);

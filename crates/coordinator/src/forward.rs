@@ -335,10 +335,9 @@ impl Coordinator {
             }
             Err(PutError::Overloaded) => self.complete_forward(local.cx, id, Err(PutError::Overloaded)),
             Err(_) => {
-                self.forwards
-                    .get_mut(id)
-                    .into_iter()
-                    .for_each(|forward| forward.skipped.push(local.cx.local_id()));
+                for forward in self.forwards.get_mut(id) {
+                    forward.skipped.push(local.cx.local_id());
+                }
                 self.route_forward(local, id);
             }
         }

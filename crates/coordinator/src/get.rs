@@ -162,7 +162,9 @@ impl Entry<PendingGet> {
         self.includes_fallbacks = false;
         self.read_all = true;
         self.decoder = ReadReplyDecoder::default();
-        self.key_range.iter_mut().for_each(|key_range| key_range.1.clear());
+        for key_range in self.key_range.iter_mut() {
+            key_range.1.clear();
+        }
         self.memory.release();
     }
 
@@ -279,7 +281,9 @@ impl Coordinator {
         let read_all = get.read_all;
         let deadline = get.deadline();
         get.route = self.read_router.route(local, partition, &mut get.fsm, read_all, deadline);
-        get.fsm.participants().for_each(|to| send_first_read(local, id, get, to));
+        for to in get.fsm.participants() {
+            send_first_read(local, id, get, to);
+        }
     }
 
     /// Sends a get's read to the replicas that it has kept in reserve.
@@ -386,7 +390,9 @@ impl Coordinator {
             return local.cx.timers.set(at.min(get.deadline()), Timer::GetRetry(id));
         }
         local.cx.stats.gets_second_round += 1;
-        observers.into_iter().for_each(|to| self.read_from(local, id, to));
+        for to in observers {
+            self.read_from(local, id, to);
+        }
     }
 
     /// Retries a get after its backoff, because the versions that its session requires may have arrived.
@@ -455,7 +461,9 @@ impl Coordinator {
             let to = position.and_then(|position| {
                 assign_fallback(local, get.hashed_key.partition, &mut get.fsm, position)
             });
-            to.into_iter().for_each(|to| self.read_from(local, id, to));
+            for to in to {
+                self.read_from(local, id, to);
+            }
         }
         self.abandon_queries(local, node);
     }

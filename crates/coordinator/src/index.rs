@@ -435,7 +435,9 @@ impl Coordinator {
         let candidates: Vec<_> = rows.iter().take(window).skip(*started).map(candidate).collect();
         *started += candidates.len();
         local.cx.stats.index_candidates += candidates.len() as u64;
-        candidates.into_iter().for_each(|candidate| self.read_candidate(local, candidate));
+        for candidate in candidates {
+            self.read_candidate(local, candidate);
+        }
     }
 
     /// Starts the get of a candidate, or passes the candidate to the shard of its key.
@@ -520,10 +522,9 @@ impl Coordinator {
             // The gets have earlier deadlines, so the shard of one of them is stalled.
             return self.complete_index_query(local.cx, id, Err(GetError::Overloaded));
         };
-        round
-            .outcomes
-            .values_mut()
-            .for_each(|outcome| *outcome = outcome.or(Some(Err(ReplicaError::Timeout))));
+        for outcome in round.outcomes.values_mut() {
+            *outcome = outcome.or(Some(Err(ReplicaError::Timeout)));
+        }
         self.advance_index_query(local, id);
     }
 

@@ -792,7 +792,9 @@ impl Coordinator {
             let to = position.and_then(|position| {
                 assign_fallback(local, put.hashed_key.partition, &mut put.fsm, position)
             });
-            to.into_iter().for_each(|to| send_write(local.cx, local.cluster, put, to));
+            for to in to {
+                send_write(local.cx, local.cluster, put, to);
+            }
         }
     }
 
@@ -895,7 +897,9 @@ impl Coordinator {
         }
         let mut requesters = self.dedup.complete(put_id, &outcome);
         let last = requesters.pop();
-        requesters.into_iter().for_each(|requester| send_outcome(cx, requester, outcome.clone()));
+        for requester in requesters {
+            send_outcome(cx, requester, outcome.clone());
+        }
         if let Some(requester) = last {
             send_outcome(cx, requester, outcome);
         }
@@ -926,7 +930,9 @@ impl Coordinator {
 
     fn notify_puts_ended(&mut self, cx: &mut StepContext) {
         let ended = self.progress_waiters.extract_if(.., |(_, puts)| puts.is_empty());
-        ended.for_each(|(reply_to, _)| cx.notify_global(ShardEvent::PutsEnded(reply_to.node, reply_to.id)));
+        for (reply_to, _) in ended {
+            cx.notify_global(ShardEvent::PutsEnded(reply_to.node, reply_to.id));
+        }
     }
 
     /// Restarts the puts whose partitions changed owners.
@@ -1000,7 +1006,9 @@ impl Coordinator {
         // is no longer a participant.
         write.is_stored = !(needs_quorum && put.state.fsm.is_pending(local.cx.local_id()));
         if needs_quorum {
-            put.fsm.participants().for_each(|to| send_write(local.cx, local.cluster, put, to));
+            for to in put.fsm.participants() {
+                send_write(local.cx, local.cluster, put, to);
+            }
         }
         self.respond_put(local.cx, id);
         self.assign_put_fallbacks(local, id);

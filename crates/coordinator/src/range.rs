@@ -208,10 +208,10 @@ impl Coordinator {
             page.items.push((key, result));
         }
         if !page.rows.is_empty() {
-            return page
-                .take_divergent()
-                .into_iter()
-                .for_each(|key| self.read_for_range(local, GetRequester::Item(id), key));
+            for key in page.take_divergent() {
+                self.read_for_range(local, GetRequester::Item(id), key);
+            }
+            return;
         }
         let through = page.through.take();
         let prefix = page.query.prefix.clone();

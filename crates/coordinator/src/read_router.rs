@@ -408,7 +408,9 @@ mod tests {
     fn concurrent_late_replies_raise_hedge_delay_once() {
         let mut observed = Observed::default();
         record_in_sequence(&mut observed, 50, 200);
-        (0..10).for_each(|nth| observed.record_latency(Instant(nth), Instant(2_000_000 + nth)));
+        for nth in 0..10 {
+            observed.record_latency(Instant(nth), Instant(2_000_000 + nth));
+        }
         assert!((MIN_HEDGE_DELAY_US + 1..3 * MIN_HEDGE_DELAY_US).contains(&observed.hedge_delay()));
     }
 

@@ -418,12 +418,16 @@ impl Coordinator {
             Ok(Decision::Answer(answer)) => self.answer_proposal(local, id, *answer),
             Ok(Decision::AwaitWrite(rank, answer)) => {
                 // The answer may contain the value, and takes the place of the owners' versions.
-                proposal.accepted.iter_mut().for_each(|(_, version)| *version = None);
+                for (_, version) in proposal.accepted.iter_mut() {
+                    *version = None;
+                }
                 let bytes = local.store.cached(&proposal.hashed_key).map_or(0, |cached| cached.stored.len());
                 proposal.memory = self.memory.acquire(proposal.put.mutation.size() + bytes);
                 proposal.stage = Stage::AwaitingWrite(rank, answer);
                 let waiters = self.proposals.writing.get_mut(&(proposal.put.key.clone(), rank));
-                waiters.into_iter().for_each(|waiters| waiters.push(id));
+                for waiters in waiters {
+                    waiters.push(id);
+                }
             }
             Ok(Decision::Write(rank, stored, answer)) => {
                 self.proposals.writing.insert((proposal.put.key.clone(), rank), Vec::new());
@@ -687,7 +691,9 @@ impl Coordinator {
         let proposal = self.proposals.running.remove(local.cx, id)?;
         abandon_write(local.cx, &mut self.proposals.writing, &proposal);
         if matches!(proposal.stage, Stage::Writing(..)) || !proposal.writes.is_empty() {
-            proposal.failed.iter().for_each(|(node, _)| local.cx.mark_stale(*node));
+            for (node, _) in proposal.failed.iter() {
+                local.cx.mark_stale(*node);
+            }
         }
         if proposal.put_id.is_none() {
             self.proposals.running_rewrites -= 1;

@@ -310,7 +310,9 @@ impl Engine for FjallEngine {
                 Some(turn) if !matches!(compacted, Ok(false)) => self.end_turn(turn, compacted),
                 _ => compacted,
             };
-            replaced.into_iter().for_each(delete_table);
+            for table in replaced {
+                delete_table(table);
+            }
             compacted
         })
     }
@@ -475,7 +477,9 @@ mod tests {
     #[test]
     fn overwritten_rows_do_not_double_size_of_tree() {
         let directory = tempfile::tempdir().expect("a directory");
-        (0..3).for_each(|_| _ = load(directory.path(), WRITE_BYTES, 0..48));
+        for _ in 0..3 {
+            load(directory.path(), WRITE_BYTES, 0..48);
+        }
         let engine = FjallEngine::open(&directory.path().join("engine"), SIZES).expect("an engine");
         let percent = 100 * engine.usage().expect("a size").bytes / (48 * WRITE_BYTES);
         assert!(percent < 165, "the tables have {percent} % of the size of the rows");

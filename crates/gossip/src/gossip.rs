@@ -244,7 +244,9 @@ impl Gossip {
                 self.send(from, response, out);
             }
             Message::Records { records, wants } => {
-                records.iter().for_each(|record| self.merge(record, out));
+                for record in records.iter() {
+                    self.merge(record, out);
+                }
                 let response = sync::on_wants(&self.table, &self.budget, &wants, &mut self.rng);
                 self.send(from, response, out);
             }

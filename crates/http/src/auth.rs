@@ -268,7 +268,9 @@ mod tests {
                 "/admin/backup/start /admin/backup/objects /admin/backup/digests /admin/backup/properties /admin/backup/users",
             ),
         ] {
-            targets.split(' ').for_each(|target| assert_eq!(required(Method::GET, target), role, "{target}"));
+            for target in targets.split(' ') {
+                assert_eq!(required(Method::GET, target), role, "{target}");
+            }
         }
         assert_eq!(required(Method::PUT, "/admin/backup/last"), "Cluster(Backup)");
         for (method, target) in [

@@ -165,7 +165,9 @@ pub(crate) async fn rows(handle: &Handle, parts: &Parts) -> Result<Response, Htt
         let range = (first, after.clone(), last);
         let mut exported = export::export_rows(handle, partition, range, sources, read_options).await?;
         let mut body = Vec::new();
-        std::mem::take(&mut exported.rows).iter().for_each(|row| row.write_to(&mut body));
+        for row in std::mem::take(&mut exported.rows).iter() {
+            row.write_to(&mut body);
+        }
         Ok::<_, HttpError>((body, exported))
     };
     let size = |(body, _): &(Vec<u8>, export::ExportedRows)| body.len();

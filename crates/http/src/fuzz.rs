@@ -18,9 +18,9 @@ pub fn request(input: &[u8]) {
         let at = line.iter().position(|byte| *byte == b':')?;
         Some((HeaderName::from_bytes(&line[..at]).ok()?, HeaderValue::from_bytes(&line[at + 1..]).ok()?))
     });
-    pairs.for_each(|(name, value)| {
+    for (name, value) in pairs {
         headers.append(name, value);
-    });
+    }
     let _ = params::context(&headers);
     let _ = etag::precondition(&headers);
     let _ = expires::expiry(&headers);

@@ -199,7 +199,9 @@ fn version_headers(sibling: VisibleSibling<'_>) -> HeaderMap {
             for (name, value) in content.headers() {
                 put_stored(&mut headers, name, value);
             }
-            sibling.expires_at_ms.into_iter().for_each(|at| put(&mut headers, EXPIRES, &http_date(at)));
+            for at in sibling.expires_at_ms {
+                put(&mut headers, EXPIRES, &http_date(at));
+            }
         }
     }
     put(&mut headers, header::ETAG, &quoted(&version_tag(sibling)));
@@ -216,7 +218,9 @@ fn put_stored(headers: &mut HeaderMap, name: &[u8], value: &[u8]) {
     let prefixes = [RIAK_META_PREFIX, META_PREFIX];
     if let Some(rest) = prefixes.iter().find_map(|prefix| name.strip_prefix(prefix.as_bytes())) {
         let names = prefixes.map(|prefix| HeaderName::from_bytes(&[prefix.as_bytes(), rest].concat()));
-        names.into_iter().flatten().for_each(|name| drop(headers.insert(name, value.clone())));
+        for name in names.into_iter().flatten() {
+            drop(headers.insert(name, value.clone()));
+        }
     } else if name == b"content-type" {
         headers.insert(header::CONTENT_TYPE, value);
     } else if name == b"content-encoding" {

@@ -78,7 +78,8 @@ pub async fn serve(
             Some(accepted) = idle.join_next() => {
                 let Ok(Some(accepted)) = accepted else { continue };
                 let is_health_check = accepted.is_health_check;
-                let (watcher, abort) = (graceful.watcher(), abort.subscribe());
+                let watcher = graceful.watcher();
+                let abort = abort.subscribe();
                 let task = serve_connection(accepted, context.clone(), tls.clone(), watcher, abort);
                 if is_health_check {
                     tokio::spawn(task);

@@ -102,7 +102,9 @@ fn derive_rows(indexes: &[&Index], conditions: &[Condition], key: &Key, values: 
         }
     }
     if key.is_crdt() {
-        builders.iter_mut().flatten().for_each(|builder| builder.add_hash(values));
+        for builder in builders.iter_mut().flatten() {
+            builder.add_hash(values);
+        }
     }
     builders.into_iter().map(|builder| builder.map(RowBuilder::finish).unwrap_or_default()).collect()
 }

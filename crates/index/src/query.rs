@@ -194,7 +194,9 @@ impl RowRange {
     fn with_prefix(prefix: Vec<u8>) -> Self {
         let mut to = prefix.clone();
         while to.pop_if(|byte| *byte == u8::MAX).is_some() {}
-        to.last_mut().into_iter().for_each(|byte| *byte += 1);
+        for byte in to.last_mut() {
+            *byte += 1;
+        }
         Self { from: prefix.into(), to: to.into() }
     }
 

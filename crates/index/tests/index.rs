@@ -351,7 +351,8 @@ proptest! {
     #[test]
     fn numbers_are_ordered_by_value(value in numbers(), operand in numbers()) {
         let index = index("default", &["a:number"]);
-        let (row, order) = (row(&index, &value.to_string()), compare(&value, &operand));
+        let row = row(&index, &value.to_string());
+        let order = compare(&value, &operand);
         let decoded = index.split_row(&row).and_then(|(term, _)| term.values().next()).expect("a value");
         prop_assert!(compare(&decoded, &value).is_eq(), "{decoded}");
         for (condition, expected) in comparisons(&operand.to_string(), order) {
@@ -362,7 +363,8 @@ proptest! {
     #[test]
     fn strings_are_compared_by_all_bytes(start in "|x{253,256}", value in "[\0\x01aÿ]{0,3}", operand in "[\0\x01aÿ]{0,3}") {
         let index = index("default", &["a", "b"]);
-        let (value, operand) = (format!("{start}{value}"), format!("{start}{operand}"));
+        let value = format!("{start}{value}");
+        let operand = format!("{start}{operand}");
         let document = serde_json::json!({ "a": value, "b": value }).to_string();
         let prefix = (Condition::StartsWith(operand.clone().into()), value.starts_with(&operand));
         for (condition, expected) in comparisons(&operand, value.cmp(&operand)).into_iter().chain([prefix]) {
@@ -375,7 +377,8 @@ proptest! {
     /// A replica that has all versions has a row for each term that it will ever show, even for a sum.
     #[test]
     fn converged_replica_has_row_at_any_time(steps in steps(6), has_patches: bool, fields in 1..=2_usize) {
-        let (index, mut objects) = (index("redis", &["a", "b"][..fields]), [(); 3].map(|()| Object::new()));
+        let index = index("redis", &["a", "b"][..fields]);
+        let mut objects = [(); 3].map(|()| Object::new());
         for (now, step) in (1..).zip(steps) {
             step.apply(&mut objects, now, has_patches);
             let mut merged = Object::new();
@@ -393,7 +396,8 @@ proptest! {
     /// Whichever two replicas a read merges, one of them has a row for each term of the result.
     #[test]
     fn merge_shows_only_stored_terms(steps in steps(0), has_patches: bool) {
-        let (index, mut objects) = (index("redis", &["a"]), [(); 3].map(|()| Object::new()));
+        let index = index("redis", &["a"]);
+        let mut objects = [(); 3].map(|()| Object::new());
         for (now, step) in (1..).zip(steps) {
             step.apply(&mut objects, now, has_patches);
             for (one, other) in [(0, 1), (0, 2), (1, 2)].map(|(one, other)| (&objects[one], &objects[other])) {

@@ -239,7 +239,11 @@ fn replay<S: Default, R>(
         if batch.is_snapshot() {
             state = Some(S::default());
         }
-        state.iter_mut().for_each(|state| batch.records().for_each(|record| drop(apply(state, record))));
+        for state in state.iter_mut() {
+            for record in batch.records() {
+                drop(apply(state, record));
+            }
+        }
         Ok(())
     })?;
     let state = state

@@ -267,7 +267,9 @@ mod tests {
     fn deleted_segments_are_freed_by_caller() {
         let directory = tempfile::tempdir().expect("create temporary directory");
         let mut log = LogWriter::create(directory.path(), [1; 16], 1, 0).expect("create log");
-        (0..=MAX_DELETED_HANDLES).for_each(|_| log.rotate().expect("rotate"));
+        for _ in 0..=MAX_DELETED_HANDLES {
+            log.rotate().expect("rotate");
+        }
         let handles = log.delete_segments_before(u64::MAX).expect("delete");
         assert_eq!(handles.len(), MAX_DELETED_HANDLES);
         assert_eq!(fs::read_dir(directory.path()).expect("list segments").count(), 1);

@@ -171,7 +171,9 @@ fn compaction_frees_space_and_survives_crash_at_any_point() {
     }
     let old: Vec<_> =
         segment_files(&path).into_iter().zip([backup_dir.join("first"), backup_dir.join("second")]).collect();
-    old.iter().for_each(|(file, link)| fs::hard_link(file, link).expect("create hard link"));
+    for (file, link) in old.iter() {
+        fs::hard_link(file, link).expect("create hard link");
+    }
     log.compact(|sum| vec![vec![*sum]]).expect("compact");
     drop(log);
     assert_eq!((old.len(), segment_files(&path).len(), sum().ok()), (2, 1, Some(3)));

@@ -30,7 +30,9 @@ fn format_is_stable() {
 fn largest_messages_round_trip() {
     let ours = Tree::new(9);
     let mut theirs = Tree::new(9);
-    (0..8_000_u32).for_each(|key| theirs.add(&key.to_le_bytes(), b"1"));
+    for key in 0..8_000_u32 {
+        theirs.add(&key.to_le_bytes(), b"1");
+    }
     let mut diff = TreeDiff::new(&ours);
     let mut leaves = 0;
     let mut largest = 0;

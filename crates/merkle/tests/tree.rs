@@ -19,9 +19,11 @@ fn build_tree(keys: &BTreeMap<u64, Digest>) -> Tree {
 proptest! {
     #[test]
     fn incremental_equals_rebuilt(writes in prop::collection::vec((0..64_u64, any::<Option<u128>>()), 0..80)) {
-        let (mut keys, mut tree) = (BTreeMap::new(), Tree::new(BITS));
+        let mut keys = BTreeMap::new();
+        let mut tree = Tree::new(BITS);
         for (key, digest) in writes {
-            let (hash, digest) = (key.wrapping_mul(0x0765_4321_0fed_cba9), digest.map(Digest));
+            let hash = key.wrapping_mul(0x0765_4321_0fed_cba9);
+            let digest = digest.map(Digest);
             let old = match digest {
                 Some(digest) => keys.insert(hash, digest),
                 None => keys.remove(&hash),
@@ -74,7 +76,8 @@ proptest! {
             keys.iter().for_each(|(key, version)| tree.add(&key.to_le_bytes(), &[*version]));
             tree
         };
-        let (one, other) = (build_tree(&ours), build_tree(&theirs));
+        let one = build_tree(&ours);
+        let other = build_tree(&theirs);
         let changed = theirs.iter().filter(|(key, version)| ours.get(key) != Some(version));
         let leaves: BTreeSet<_> = changed.map(|(key, _)| one.leaf_of_key(&key.to_le_bytes())).collect();
         prop_assert_eq!(diff_trees(&one, &other).0, leaves);
@@ -84,7 +87,9 @@ proptest! {
 #[test]
 fn diff_traffic_grows_with_difference() {
     let mut ours = Tree::new(12);
-    (0..10_000_u32).for_each(|key| ours.add(&key.to_le_bytes(), b"1"));
+    for key in 0..10_000_u32 {
+        ours.add(&key.to_le_bytes(), b"1");
+    }
     let mut theirs = ours.clone();
     assert_eq!(diff_trees(&ours, &theirs), (BTreeSet::new(), 1));
     theirs.subtract(&7_u32.to_le_bytes(), b"1");

@@ -130,16 +130,18 @@ impl Object {
                 past.encode(&mut out);
             }
             if let Some(StrictVersion { round, token }) = sibling.strict.as_deref() {
-                [*round, token.ballot.round, token.ballot.actor.0, token.counter]
-                    .into_iter()
-                    .for_each(|part| out.put_u64_le(part));
+                for part in [*round, token.ballot.round, token.ballot.actor.0, token.counter] {
+                    out.put_u64_le(part);
+                }
             }
             out.put_u32_le(content.len() as u32);
             out.extend_from_slice(content);
         }
         if !withheld.is_empty() {
             out.put_u32_le(withheld.len() as u32);
-            withheld.iter().flat_map(|dot| [dot.actor.0, dot.counter]).for_each(|part| out.put_u64_le(part));
+            for part in withheld.iter().flat_map(|dot| [dot.actor.0, dot.counter]) {
+                out.put_u64_le(part);
+            }
         }
         let checksum = crc32fast::hash(&out);
         out.put_u32_le(checksum);

@@ -27,7 +27,9 @@ fn read(bytes: Bytes) {
         let visible = object
             .visible(crate::ConflictResolution::CrdtMerge, crate::TimeBounds::exact(1))
             .unwrap_or_default();
-        visible.contents().for_each(|content| drop(content.value()));
+        for content in visible.contents() {
+            drop(content.value());
+        }
     }
 }
 

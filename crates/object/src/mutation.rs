@@ -389,7 +389,9 @@ impl Object {
             self.check_limits(&context, content.as_ref(), policy.max_siblings)?;
         } else {
             // Last-write-wins: the new timestamp is higher than that of every local sibling.
-            self.versions().dots().for_each(|dot| superseded.insert(dot));
+            for dot in self.versions().dots() {
+                superseded.insert(dot);
+            }
         }
         let version = new_version();
         let needs_no_tombstone =

@@ -151,7 +151,9 @@ impl Object {
     pub fn strict_context(&self) -> Context {
         let mut context: Context =
             self.token().map(Rank::dot).into_iter().chain(self.has_value().then_some(HAD_VALUE)).collect();
-        self.versions().dots().for_each(|dot| context.insert(dot));
+        for dot in self.versions().dots() {
+            context.insert(dot);
+        }
         context
     }
 

@@ -78,7 +78,9 @@ impl Replicas {
 
     fn merged(&self) -> Object {
         let mut all = Object::new();
-        self.objects.iter().for_each(|object| all.merge(object));
+        for object in self.objects.iter() {
+            all.merge(object);
+        }
         all
     }
 }

@@ -203,7 +203,9 @@ impl<R: Rng> Paxos<R> {
             }
             Message::Nack { ballot, promised } if is_acceptor => {
                 self.highest_round = self.highest_round.max(promised.round);
-                self.proposer.iter_mut().for_each(|proposer| proposer.on_nack(ballot));
+                for proposer in self.proposer.iter_mut() {
+                    proposer.on_nack(ballot);
+                }
             }
             Message::Promise { .. } | Message::Accepted(_) | Message::Nack { .. } => {}
         }

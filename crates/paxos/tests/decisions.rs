@@ -217,7 +217,9 @@ fn exactly_one_value_is_decided_under_faults() {
         cluster.is_healed = true;
         cluster.run_until(cluster.now + 30_000);
         let ids: Vec<NodeId> = cluster.nodes.keys().copied().collect();
-        ids.into_iter().for_each(|id| cluster.propose(id));
+        for id in ids {
+            cluster.propose(id);
+        }
         cluster.run_until(cluster.now + 500_000);
         let all: Vec<_> =
             cluster.nodes.values().filter_map(|node| node.paxos.as_ref()?.decided().cloned()).collect();
@@ -240,7 +242,9 @@ fn minority_cannot_decide() {
     cluster.acceptors = (1..=4).map(NodeId).collect();
     cluster.is_healed = true;
     cluster.nodes.retain(|id, _| id.0 <= 2);
-    cluster.nodes.values_mut().for_each(|node| node.paxos = None);
+    for node in cluster.nodes.values_mut() {
+        node.paxos = None;
+    }
     cluster.start(NodeId(1));
     cluster.start(NodeId(2));
     cluster.propose(NodeId(1));
@@ -372,7 +376,9 @@ fn acceptor_completes_abandoned_proposal() {
     // This must also work after a restart.
     for mut node in [ManualNode::new(node.stored.clone()), node] {
         let ballot = node.time_out().expect("acceptor starts its own attempt");
-        [2, 3].into_iter().for_each(|from| node.receive(from, Message::Promise { ballot, accepted: None }));
+        for from in [2, 3] {
+            node.receive(from, Message::Promise { ballot, accepted: None });
+        }
         assert_eq!(node.proposed_value(), Some(value.clone()));
     }
 }
@@ -388,13 +394,17 @@ fn withdraw_succeeds_only_before_accept_phase() {
     node.receive(3, Message::Promise { ballot, accepted: None });
     assert_eq!(node.proposed_value(), None);
     let ballot = node.propose(b"mine");
-    [2, 3].into_iter().for_each(|from| node.receive(from, Message::Promise { ballot, accepted: None }));
+    for from in [2, 3] {
+        node.receive(from, Message::Promise { ballot, accepted: None });
+    }
     assert_eq!(node.proposed_value(), Some(mine.clone()));
     assert!(!node.paxos.withdraw(&mine));
     // A new proposal replaces the value if no acceptor has accepted it yet.
     node.step(1, Input::Propose(Bytes::from_static(b"nothing")));
     let ballot = node.time_out().expect("node retries");
-    [2, 3].into_iter().for_each(|from| node.receive(from, Message::Promise { ballot, accepted: None }));
+    for from in [2, 3] {
+        node.receive(from, Message::Promise { ballot, accepted: None });
+    }
     assert_eq!(node.proposed_value(), Some(Bytes::from_static(b"nothing")));
 }
 
@@ -407,13 +417,17 @@ fn responses_to_earlier_ballot_are_ignored() {
         node.receive(from, Message::Promise { ballot: old, accepted: None });
         assert_eq!(node.proposed_value(), None);
     }
-    [2, 3].into_iter().for_each(|from| node.receive(from, Message::Promise { ballot: new, accepted: None }));
+    for from in [2, 3] {
+        node.receive(from, Message::Promise { ballot: new, accepted: None });
+    }
     assert!(node.proposed_value().is_some());
     for from in [1, 2, 3] {
         node.receive(from, Message::Accepted(old));
     }
     assert_eq!(node.paxos.decided(), None);
-    [1, 3].into_iter().for_each(|from| node.receive(from, Message::Accepted(new)));
+    for from in [1, 3] {
+        node.receive(from, Message::Accepted(new));
+    }
     assert!(node.paxos.decided().is_some());
 }
 

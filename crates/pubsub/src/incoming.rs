@@ -185,10 +185,9 @@ impl Incoming {
         if stream.next < position.first {
             let published_at = ago(position.discarded_age_ms);
             if stream.next >= position.listed_from && self.queue.bytes < self.max_bytes {
-                position
-                    .channels
-                    .iter()
-                    .for_each(|lost| self.queue.push(detach(lost), published_at, Fate::Lost));
+                for lost in position.channels.iter() {
+                    self.queue.push(detach(lost), published_at, Fate::Lost);
+                }
             } else {
                 lost_until = lost_until.max(Some(published_at));
             }

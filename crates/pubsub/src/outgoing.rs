@@ -217,7 +217,9 @@ impl Outgoing {
                 published_at,
             });
         }
-        self.cursors.values_mut().for_each(|cursor| cursor.send_fragments(&self.log));
+        for cursor in self.cursors.values_mut() {
+            cursor.send_fragments(&self.log);
+        }
         true
     }
 
@@ -239,7 +241,9 @@ impl Outgoing {
             } else if behind.next().is_some() && !is_full && age < PATIENCE {
                 return;
             }
-            self.cursors.values_mut().for_each(|cursor| cursor.on_discard(log.first, &entry.part));
+            for cursor in self.cursors.values_mut() {
+                cursor.on_discard(log.first, &entry.part);
+            }
             log.bytes -= memory_of(&entry.part);
             log.discarded_at = entry.published_at;
             log.first += 1;
@@ -254,7 +258,10 @@ impl Outgoing {
             // This process was reverted to a memory snapshot, and the node would drop the fragments before `next`.
             self.log.run = run.wrapping_add(next);
             self.log.started_at = Instant::now();
-            return self.cursors.values_mut().for_each(|cursor| cursor.announce(&self.log));
+            for cursor in self.cursors.values_mut() {
+                cursor.announce(&self.log);
+            }
+            return;
         }
         (cursor.acked, cursor.sent) = match ack.status {
             AckStatus::Resend => (next, next),

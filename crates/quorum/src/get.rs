@@ -635,7 +635,9 @@ impl GetFsm {
         let mut covered = Context::new();
         for (_, response) in self.responses() {
             covered.join(&response.object.context().intersection(&self.session));
-            response.seen.iter().for_each(|seen| covered.join(seen));
+            for seen in response.seen.iter() {
+                covered.join(seen);
+            }
         }
         covered.includes(&self.session) || planted!(IgnoreSession)
     }

@@ -180,7 +180,9 @@ impl<T> QuorumTracker<T> {
             tracker.participants.iter().filter(|participant| is_chosen(participant)).count()
                 < usize::from(min_owners)
         };
-        self.participants.iter_mut().for_each(|participant| participant.round = Round::Reserve);
+        for participant in self.participants.iter_mut() {
+            participant.round = Round::Reserve;
+        }
         // Zones come first, because the owners that add a zone also count toward the size of the quorum.
         if self.needs_zones() {
             self.choose_each(candidates.clone(), |tracker, candidate| {
@@ -198,7 +200,9 @@ impl<T> QuorumTracker<T> {
             (0..MAX_SETS).any(|set| candidate.is_in_set(set) && is_short(set)) || lacks_owners(tracker)
         });
         if !self.is_quorum_reached(is_chosen) || !self.meets_zones(is_chosen) || lacks_owners(self) {
-            self.participants.iter_mut().for_each(|participant| participant.round = Round::First);
+            for participant in self.participants.iter_mut() {
+                participant.round = Round::First;
+            }
         }
     }
 
@@ -262,7 +266,9 @@ impl<T> QuorumTracker<T> {
             // An observer that becomes a fallback is queried again, because its reply now counts toward the
             // quorum.
             Some(participant) => {
-                (0..MAX_SETS).for_each(|set| participant.positions[set] |= positions[set]);
+                for set in 0..MAX_SETS {
+                    participant.positions[set] |= positions[set];
+                }
                 participant.response = None;
             }
             None => self.participants.push(Participant {
@@ -314,7 +320,9 @@ impl<T> QuorumTracker<T> {
         let filled =
             self.positions_of(|participant| !participant.response.as_ref().is_some_and(&needs_fallback));
         let mut unfilled = self.owner_positions;
-        (0..MAX_SETS).for_each(|set| unfilled[set] &= !filled[set]);
+        for set in 0..MAX_SETS {
+            unfilled[set] &= !filled[set];
+        }
         unfilled
     }
 
@@ -346,7 +354,9 @@ impl<T> QuorumTracker<T> {
                 (0..MAX_SETS).all(|set| owned[set] & participant.positions[set] == 0),
                 "two owners share a replica position"
             );
-            (0..MAX_SETS).for_each(|set| owned[set] |= participant.positions[set]);
+            for set in 0..MAX_SETS {
+                owned[set] |= participant.positions[set];
+            }
         }
         debug_assert_eq!(owned, self.owner_positions);
         for fallback in self
@@ -519,7 +529,9 @@ impl<T> QuorumTracker<T> {
                 return false;
             }
             let is_new = (0..MAX_SETS).any(|set| participant.positions[set] & !filled[set] != 0);
-            (0..MAX_SETS).for_each(|set| filled[set] |= participant.positions[set]);
+            for set in 0..MAX_SETS {
+                filled[set] |= participant.positions[set];
+            }
             is_new || participant.is_owner
         })
     }
@@ -535,7 +547,9 @@ impl<T> QuorumTracker<T> {
     fn positions_of(&self, is_eligible: impl Fn(&Participant<T>) -> bool) -> PositionMask {
         let mut positions = [0; MAX_SETS];
         for participant in self.participants.iter().filter(|participant| is_eligible(participant)) {
-            (0..MAX_SETS).for_each(|set| positions[set] |= participant.positions[set]);
+            for set in 0..MAX_SETS {
+                positions[set] |= participant.positions[set];
+            }
         }
         positions
     }

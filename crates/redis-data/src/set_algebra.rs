@@ -38,9 +38,11 @@ impl SetOperation {
                     result.retain(|member| set.contains(member));
                 }
                 Self::Union => result.extend(set),
-                Self::Difference => set.iter().for_each(|member| {
-                    result.remove(member);
-                }),
+                Self::Difference => {
+                    for member in set.iter() {
+                        result.remove(member);
+                    }
+                }
             }
         }
         match self {

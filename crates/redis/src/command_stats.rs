@@ -108,7 +108,9 @@ mod tests {
         let stats = CommandStats::new(0);
         stats.record_error(b"alice is locked");
         let code = |number: u32| format!("{number:b} text").replace('0', "A").replace('1', "B");
-        (0..1_000).for_each(|number| stats.record_error(code(number).as_bytes()));
+        for number in 0..1_000 {
+            stats.record_error(code(number).as_bytes());
+        }
         stats.record_error(b"A\r\n");
         let errors = stats.errors();
         assert_eq!((errors.len(), errors["A"], errors.values().sum::<u64>()), (MAX_ERROR_CODES, 2, 1_002));

@@ -148,7 +148,9 @@ impl Connection {
             self.memory.end_transfer();
             if let Err(timeout) = self.request_memory(batch.size).reserve().await {
                 self.fail_transaction();
-                batch.units.iter_mut().for_each(|unit| unit.fail(&timeout));
+                for unit in batch.units.iter_mut() {
+                    unit.fail(&timeout);
+                }
             }
             let out = self.run_batch(&mut stream, batch.units).await?;
             clients::update(&self.session, Some(self.memory.bytes()));
@@ -514,7 +516,9 @@ impl Connection {
             }
             Work::Watched(plan, effects) => {
                 let reply = self.finish_command(spec, plan).await;
-                effects.specs.iter().for_each(|spec| self.trace.succeeded(spec));
+                for spec in effects.specs.iter() {
+                    self.trace.succeeded(spec);
+                }
                 // `EXEC` replies with an array only if the block has run.
                 if let Reply::Array(_) = reply {
                     self.session.state = effects.state;
@@ -592,7 +596,8 @@ impl Connection {
                 () = async {}, if may_read && is_full && may_grow => may_grow = self.grow_input(),
                 // The client can receive an error only after it has sent the rest of its pipeline.
                 () = stalled(&progress), if may_read && is_full => {
-                    (self.has_dropped_input, may_grow) = (self.next_input_bytes().is_none(), true);
+                    self.has_dropped_input = self.next_input_bytes().is_none();
+                    may_grow = true;
                 }
                 read = reader.read_buf(&mut self.input), if may_read && !is_full => {
                     let read = read?;

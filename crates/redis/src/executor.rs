@@ -231,7 +231,9 @@ impl<'a> Executor<'a> {
             rest = later;
         }
         debug_assert!(is_complete || may_defer);
-        last_written.into_iter().rev().for_each(|key| self.recent_writes.keep(key));
+        for key in last_written.into_iter().rev() {
+            self.recent_writes.keep(key);
+        }
         if may_defer && self.state.slowest.is_none() {
             self.state.slowest = batches.iter().max_by_key(|batch| batch.duration).map(|batch| {
                 let KeyBatch { name, duration, bytes, .. } = *batch;

@@ -150,10 +150,10 @@ impl<'a> KeyBatch<'a> {
 
     /// Drops all replies and messages, so that the steps are pending again.
     pub(crate) fn drop_replies(&mut self) {
-        self.steps.iter_mut().for_each(|step| {
+        for step in self.steps.iter_mut() {
             step.reply = None;
             step.messages = Bytes::new();
-        });
+        }
     }
 
     /// Returns `true` if the batch changed nothing, and some of its commands may succeed by themselves.

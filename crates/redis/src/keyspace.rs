@@ -83,7 +83,9 @@ pub(crate) async fn refresh(server: &Arc<Server>) {
             // Listings need permits, which are shared with clients.
             for (buckets, sizes) in DATABASES.chunks(4).zip(sizes.chunks_mut(4)) {
                 let estimates = join_all(buckets.iter().map(|bucket| estimate(&server, bucket))).await;
-                sizes.iter_mut().zip(estimates).for_each(|(size, new)| *size = new.unwrap_or(*size));
+                for (size, new) in sizes.iter_mut().zip(estimates) {
+                    *size = new.unwrap_or(*size);
+                }
             }
             *valid_until =
                 Instant::now() + (started_at.elapsed() * LIFETIME_FACTOR).clamp(MIN_LIFETIME, MAX_LIFETIME);

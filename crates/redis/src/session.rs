@@ -239,7 +239,9 @@ impl Session {
         let changed = self.authorize_digest(known.map(|login| login.secret.hash), permission, |login| {
             login.filter(is_new).cloned()
         })?;
-        changed.into_iter().for_each(|login| self.set_user(login));
+        for login in changed {
+            self.set_user(login);
+        }
         Ok(())
     }
 

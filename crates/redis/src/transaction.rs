@@ -326,7 +326,9 @@ impl Transaction {
         debug_assert!(self.steps().all(Step::is_pending), "the transaction has started");
         for part in &mut self.parts {
             part.by_key.clear();
-            part.calls.iter_mut().for_each(|call| call.plan.fail(error));
+            for call in part.calls.iter_mut() {
+                call.plan.fail(error);
+            }
         }
     }
 
@@ -740,7 +742,9 @@ mod tests {
     fn requests(pipeline: &str) -> Vec<String> {
         let mut units = units(pipeline);
         let mut groups = Vec::new();
-        units.iter_mut().for_each(|unit| unit.lend_steps(&mut groups));
+        for unit in units.iter_mut() {
+            unit.lend_steps(&mut groups);
+        }
         describe(groups, MAX_VALUE_BYTES)
     }
 
@@ -748,7 +752,9 @@ mod tests {
     fn rounds(pipeline: &str) -> String {
         let mut units = units(pipeline);
         let mut groups = Vec::new();
-        units.iter_mut().for_each(|unit| unit.lend_steps(&mut groups));
+        for unit in units.iter_mut() {
+            unit.lend_steps(&mut groups);
+        }
         let batches = key_batch::combine(groups, MAX_VALUE_BYTES);
         let rounds = batches.chunk_by(|one, next| one.round == next.round);
         let words: Vec<String> = rounds

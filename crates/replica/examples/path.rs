@@ -28,16 +28,28 @@ const ITERATIONS: u64 = 1_000;
 fn main() -> Result<(), Box<dyn Error>> {
     let mut cluster = Cluster::start()?;
     // Warm up, so that one-time growth of maps and buffers is not attributed to requests.
-    (0..ITERATIONS).for_each(|_| cluster.put());
-    (0..ITERATIONS).for_each(|_| cluster.get());
+    for _ in 0..ITERATIONS {
+        cluster.put();
+    }
+    for _ in 0..ITERATIONS {
+        cluster.get();
+    }
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     match arguments.iter().map(String::as_str).collect::<Vec<_>>().as_slice() {
         [] => {
             println!("put {}", allocations(|| cluster.put()));
             println!("get {}", allocations(|| cluster.get()));
         }
-        ["put", times] => (0..times.parse::<u64>()?).for_each(|_| cluster.put()),
-        ["get", times] => (0..times.parse::<u64>()?).for_each(|_| cluster.get()),
+        ["put", times] => {
+            for _ in 0..times.parse::<u64>()? {
+                cluster.put();
+            }
+        }
+        ["get", times] => {
+            for _ in 0..times.parse::<u64>()? {
+                cluster.get();
+            }
+        }
         _ => return Err("usage: path [put|get TIMES]".into()),
     }
     Ok(())
@@ -45,7 +57,13 @@ fn main() -> Result<(), Box<dyn Error>> {
 
 /// Returns the average number of allocations per call of `operation`.
 fn allocations(mut operation: impl FnMut()) -> u64 {
-    allocation_counter::measure(|| (0..ITERATIONS).for_each(|_| operation())).count_total / ITERATIONS
+    allocation_counter::measure(|| {
+        for _ in 0..ITERATIONS {
+            operation();
+        }
+    })
+    .count_total
+        / ITERATIONS
 }
 
 struct Cluster {

@@ -129,7 +129,9 @@ impl GlobalStep<'_> {
     pub(crate) fn for_each_shard(&mut self, mut f: impl FnMut(&mut ClusterState, &mut Shard)) {
         let Self { cluster, shard, other_shards, .. } = self;
         f(cluster, shard);
-        other_shards.iter_mut().for_each(|other| f(cluster, other));
+        for other in other_shards.iter_mut() {
+            f(cluster, other);
+        }
     }
 
     /// Returns statistics summed over all shards.

@@ -206,7 +206,9 @@ impl Replica {
     pub fn stats(&self) -> Stats {
         let per_shard: Vec<Stats> = (0..self.shards.len()).map(|shard| self.shard(shard).cx.stats).collect();
         let mut all = Stats::default();
-        per_shard.iter().for_each(|stats| all.add(stats));
+        for stats in per_shard.iter() {
+            all.add(stats);
+        }
         let scrubs = per_shard.iter().map(|stats| stats.scrubs).min().unwrap_or_default();
         let gc_lag_us = per_shard.iter().map(|stats| stats.gc_lag_us).max().unwrap_or_default();
         Stats { scrubs, gc_lag_us, ..all }

@@ -128,7 +128,9 @@ impl Shard {
                     self.coordinator.assert_invariants(cx);
                 }
                 let due = cx.timers.take_due(cx.now.monotonic);
-                due.into_iter().for_each(|timer| self.on_timer(cluster, timer));
+                for timer in due {
+                    self.on_timer(cluster, timer);
+                }
             }
             Input::PeerUp(_)
             | Input::PeerSuspect(_)

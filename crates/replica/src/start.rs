@@ -154,7 +154,9 @@ pub fn tolerates_loss(name: &[u8]) -> bool {
 fn add_user_records(buckets: &mut Buckets, is_bootstrap: bool, has_had_users: bool) -> Vec<BatchOp> {
     let records =
         [buckets.require_credentials().filter(|_| has_had_users), is_bootstrap.then(Buckets::users_marker)];
-    records.iter().flatten().for_each(|record| buckets.apply(record.clone()));
+    for record in records.iter().flatten() {
+        buckets.apply(record.clone());
+    }
     records.iter().flatten().map(|record| PROPERTIES.keyed_row(&record.scope, record)).collect()
 }
 
@@ -301,7 +303,9 @@ fn split_outdated(layout: &Layout, recovered: &mut StoredState) -> Vec<Partition
             .filter(|child| PartitionId::from_hash(KeyHash(child.range().0), parent.depth) == *parent)
         {
             let mut total = Leaf::default();
-            recovered.leaves(child, leaf_bits(layout)).for_each(|(_, leaf)| total.add(leaf));
+            for (_, leaf) in recovered.leaves(child, leaf_bits(layout)) {
+                total.add(leaf);
+            }
             let row = recovered.partitions.entry(child).or_default();
             row.total = total;
             row.record = record.clone();
@@ -332,7 +336,9 @@ fn open_partitions(
         let stored = recovered.partitions.get(&id).unwrap_or(&empty);
         let new_epoch = NewEpoch { actor: Actor(rng.random()), disk_id: rng.random(), started_at_us };
         let mut tree = Tree::new(leaf_bits);
-        recovered.leaves(id, leaf_bits).for_each(|(number, leaf)| tree.set_leaf(number, leaf));
+        for (number, leaf) in recovered.leaves(id, leaf_bits) {
+            tree.set_leaf(number, leaf);
+        }
         let created = Partition::open(id, stored, tree, new_epoch);
         let mut created = created.map_err(corrupt_record(&format!("partition {id}")))?;
         // Other nodes may have been owners when the record was stored.

@@ -154,7 +154,9 @@ impl Automaton {
             }
             pattern = after;
             if stars.contains(0) {
-                (0..256).filter(|byte| accepted.contains(*byte)).for_each(|byte| advances[byte].insert(last));
+                for byte in (0..256).filter(|byte| accepted.contains(*byte)) {
+                    advances[byte].insert(last);
+                }
                 last += 1;
             } else {
                 prefix.push(accepted);

@@ -83,7 +83,9 @@ impl Reply {
     pub fn encode(&self, version: Version, out: &mut Vec<u8>) {
         let mut list = |kind, items: &[Self]| {
             number(kind, items.len(), out);
-            items.iter().for_each(|item| item.encode(version, out));
+            for item in items.iter() {
+                item.encode(version, out);
+            }
         };
         match (self, version) {
             (Self::Set(items), Version::Resp3) => list(b'~', items),
@@ -116,10 +118,9 @@ impl Reply {
             (Self::Map(pairs) | Self::Pairs(pairs), _) => {
                 let (kind, each) = if version == Version::Resp2 { (b'*', 2) } else { (b'%', 1) };
                 number(kind, each * pairs.len(), out);
-                pairs
-                    .iter()
-                    .flat_map(|(name, value)| [name, value])
-                    .for_each(|item| item.encode(version, out));
+                for item in pairs.iter().flat_map(|(name, value)| [name, value]) {
+                    item.encode(version, out);
+                }
             }
         }
     }
@@ -155,5 +156,7 @@ fn number(kind: u8, number: impl itoa::Integer, out: &mut Vec<u8>) {
 
 fn bulk(kind: u8, format: &[u8], bytes: &[u8], out: &mut Vec<u8>) {
     number(kind, format.len() + bytes.len(), out);
-    [format, bytes, b"\r\n"].iter().for_each(|part| out.extend_from_slice(part));
+    for part in [format, bytes, b"\r\n"].iter() {
+        out.extend_from_slice(part);
+    }
 }

@@ -81,7 +81,9 @@ impl Codec for Layout {
                 Assignment::WriteBothReadNew { .. } => STAGE_WRITE_BOTH_READ_NEW,
             };
             out.push(stage);
-            assignment.write_sets().into_iter().for_each(|set| self.encode_owners(set, out));
+            for set in assignment.write_sets() {
+                self.encode_owners(set, out);
+            }
         }
     }
 

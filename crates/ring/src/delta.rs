@@ -128,10 +128,9 @@ impl Layout {
         let has_lost_owner = |partition_entry: &&mut PartitionEntry| {
             lost.iter().any(|node| partition_entry.entry.is_owner(*node))
         };
-        self.partitions
-            .iter_mut()
-            .filter(has_lost_owner)
-            .for_each(|partition_entry| partition_entry.epoch = self.id.version);
+        for partition_entry in self.partitions.iter_mut().filter(has_lost_owner) {
+            partition_entry.epoch = self.id.version;
+        }
     }
 
     /// Doubles the partition count. Both halves of a partition keep its owners.
@@ -238,7 +237,9 @@ impl Roster {
             roster.leaving.clear();
         }
         if roster.eligible_member_count() == 0 {
-            roster.members.iter_mut().for_each(|member| member.weight = Member::DEFAULT_WEIGHT);
+            for member in roster.members.iter_mut() {
+                member.weight = Member::DEFAULT_WEIGHT;
+            }
         }
         roster.removed.extend(lost);
         roster.removed.sort_unstable();

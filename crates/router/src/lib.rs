@@ -287,7 +287,9 @@ mod tests {
         let minute = 60_000_000;
         let list = router.candidates(KeyHash(0), 0);
         let mut respond = |owners: &[NodeId], micros: u64, now: u64| {
-            owners.iter().for_each(|node| router.on_outcome(*node, AttemptResult::Success(micros), now));
+            for node in owners.iter() {
+                router.on_outcome(*node, AttemptResult::Success(micros), now);
+            }
             router.candidates(KeyHash(0), now)[0]
         };
         respond(&list[..1], 1_000_000, 0);
@@ -316,7 +318,9 @@ mod tests {
         let later = 5 * LATENCY_HALF_LIFE_US;
         router.on_outcome(list[2], AttemptResult::Success(1_000), 0);
         router.on_outcome(list[2], AttemptResult::Unknown, later);
-        list[..2].iter().for_each(|node| router.on_outcome(*node, AttemptResult::Success(1_000), later));
+        for node in list[..2].iter() {
+            router.on_outcome(*node, AttemptResult::Success(1_000), later);
+        }
         assert_eq!(router.candidates(KeyHash(0), later + FAILURE_BACKOFF_US), list);
     }
 
@@ -330,9 +334,13 @@ mod tests {
         router.prefer_zone("near".to_owned());
         let all = router.candidates(KeyHash(0), 0);
         assert_eq!(all[0], NodeId(4));
-        all.iter().for_each(|node| router.on_outcome(*node, AttemptResult::Success(1_000), 0));
+        for node in all.iter() {
+            router.on_outcome(*node, AttemptResult::Success(1_000), 0);
+        }
         assert_eq!(router.candidates(KeyHash(0), 0)[0], NodeId(4));
-        (0..50).for_each(|_| router.on_outcome(NodeId(4), AttemptResult::Success(50_000), 0));
+        for _ in 0..50 {
+            router.on_outcome(NodeId(4), AttemptResult::Success(50_000), 0);
+        }
         assert_ne!(router.candidates(KeyHash(0), 0)[0], NodeId(4));
     }
 

@@ -183,7 +183,9 @@ mod tests {
         let planned = plan(&PlanRequest::new(&members, 3, 4));
         let mut router = Router::new(planned.expect("a plan").layout);
         // Provide a budget for hedged reads, and known latencies.
-        (0..100).for_each(|_| router.on_outcome(A, AttemptResult::Success(2_000), 0));
+        for _ in 0..100 {
+            router.on_outcome(A, AttemptResult::Success(2_000), 0);
+        }
         router.on_outcome(B, AttemptResult::Success(2_000), 0);
         router
     }

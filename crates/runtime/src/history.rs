@@ -170,7 +170,9 @@ mod tests {
     fn one_interval(started_at: Instant, count: u64, millis: u64) -> History {
         let history = History::default();
         history.record(started_at, &Stats::default());
-        (0..count).for_each(|_| history.observe(Operation::get, Outcome::ok, Duration::from_millis(millis)));
+        for _ in 0..count {
+            history.observe(Operation::get, Outcome::ok, Duration::from_millis(millis));
+        }
         history.record(started_at + SAMPLE_INTERVAL, &Stats::default());
         history
     }
@@ -202,7 +204,9 @@ mod tests {
         let stats = Stats::default();
         for at in 0..=MAX_SAMPLES as u32 + 5 {
             for outcome in [Outcome::retried, Outcome::error] {
-                (0..50).for_each(|_| history.observe(Operation::put, outcome, Duration::ZERO));
+                for _ in 0..50 {
+                    history.observe(Operation::put, outcome, Duration::ZERO);
+                }
             }
             history.record(started_at + SAMPLE_INTERVAL * at, &stats);
             history.record(started_at + SAMPLE_INTERVAL * at + SAMPLE_INTERVAL / 2, &stats);

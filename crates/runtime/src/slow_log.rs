@@ -130,7 +130,9 @@ mod tests {
     #[test]
     fn log_keeps_newest_entries_and_never_reuses_ids() {
         let log = SlowLog::new(Duration::ZERO);
-        (0..1_000).for_each(|_| log.observe(Duration::ZERO, SlowRequest::default));
+        for _ in 0..1_000 {
+            log.observe(Duration::ZERO, SlowRequest::default);
+        }
         assert_eq!((log.entries().len(), log.entries()[0].id), (SlowLog::CAPACITY, 999));
         log.clear();
         log.observe(Duration::ZERO, SlowRequest::default);

@@ -297,7 +297,9 @@ impl ShardContext<'_> {
             WriteWaiter::Hint { reply_to, partition } => {
                 // The hint may have been the only replica of the write, and the sender now deletes it.
                 if status == ReplicaStatus::DoneSynced {
-                    self.cluster.map.all_owners(partition).for_each(|owner| self.cx.mark_stale(owner));
+                    for owner in self.cluster.map.all_owners(partition) {
+                        self.cx.mark_stale(owner);
+                    }
                 }
                 let header = reply_header(self.cluster, self.store, partition, status);
                 return self.cx.respond(reply_to, PeerMessage::HintReply(HintReply { header }));

@@ -469,7 +469,9 @@ impl Client {
                 if matches!(error.code(), "too-many-siblings" | "precondition-failed") {
                     // After these errors, read the siblings first, then write with their context.
                     let first = self.required_ops.front().map(|(number, _)| (*number, OpKind::Read));
-                    first.into_iter().for_each(|goal| self.required_ops.push_front(goal));
+                    for goal in first {
+                        self.required_ops.push_front(goal);
+                    }
                 }
                 if error.retry_class() != RetryClass::Indeterminate {
                     history.writes[id as usize - 1].outcome = WriteOutcome::Rejected;

@@ -236,7 +236,9 @@ impl FaultCounts {
 
     /// Adds the injected fault counts of another simulation run to these counts.
     pub fn add(&mut self, other: &Self) {
-        self.0.iter_mut().zip(other.0).for_each(|(count, more)| *count += more);
+        for (count, more) in self.0.iter_mut().zip(other.0) {
+            *count += more;
+        }
     }
 
     /// Returns the faults in `enabled` that were never injected.

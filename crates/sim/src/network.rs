@@ -153,7 +153,9 @@ impl Network {
     /// Unblocks both directions between two nodes, however many faults block them.
     pub(crate) fn unblock_all(&mut self, a: usize, b: usize) {
         let directions = [self.at(a, b), self.at(b, a)];
-        directions.into_iter().for_each(|at| self.blocks[at] = 0);
+        for at in directions {
+            self.blocks[at] = 0;
+        }
     }
 
     /// Heals all network faults, except for the network partitions and the delay that affect the node

@@ -52,7 +52,9 @@ pub fn check_premature_drop() -> Option<&'static str> {
     let mut nodes = Scenario::new(6).with_write_quorum(1);
     let (old, new) = nodes.owners_and_others();
     let absent = old[2];
-    old[..2].iter().for_each(|to| nodes.hold("Write", absent, *to));
+    for to in old[..2].iter() {
+        nodes.hold("Write", absent, *to);
+    }
     let put = nodes.put(absent, "key", b"", 1);
     if nodes.wait_for_put(put).is_none() {
         return Some("a write to one owner failed");

@@ -94,17 +94,32 @@ fn restart(nodes: &mut Scenario, node: usize) {
 /// Partitions or heals the simulated network, and controls replica repair, as the next phase of a scripted
 /// CRDT test requires.
 fn set_up_network(nodes: &mut Scenario, side: &str, key: &Key) {
-    let stop_exchanges = |nodes: &mut Scenario, from| (0..3).for_each(|to| nodes.hold("Roots", from, to));
+    let stop_exchanges = |nodes: &mut Scenario, from| {
+        for to in 0..3 {
+            nodes.hold("Roots", from, to);
+        }
+    };
     match side {
         "cut" => return nodes.cluster.isolate(0),
         "first" | "other" | "stale" => return,
         "crash" => {
             // The other two owners acknowledge the write long before this disk has stored it.
             nodes.cluster.set_disk_delay(0, SECOND / 5);
-            return (0..3).for_each(|from| stop_exchanges(nodes, from));
+            for from in 0..3 {
+                stop_exchanges(nodes, from);
+            }
+            return;
         }
-        "soon" => (0..3).for_each(|from| stop_exchanges(nodes, from)),
-        "forgetful" => (1..3).for_each(|from| stop_exchanges(nodes, from)),
+        "soon" => {
+            for from in 0..3 {
+                stop_exchanges(nodes, from);
+            }
+        }
+        "forgetful" => {
+            for from in 1..3 {
+                stop_exchanges(nodes, from);
+            }
+        }
         _ => drop(nodes.release()),
     }
     nodes.cluster.reconnect(0);
@@ -123,7 +138,9 @@ fn set_up_network(nodes: &mut Scenario, side: &str, key: &Key) {
         }
         stop_exchanges(nodes, 0);
         // A read of the other replicas would let the next write supersede the collected versions.
-        (1..3).for_each(|to| nodes.hold("Read", 0, to));
+        for to in 1..3 {
+            nodes.hold("Read", 0, to);
+        }
     }
 }
 

@@ -69,8 +69,12 @@ fn acknowledged_value_survives_cluster_power_loss() {
     for value in 1..=20 {
         let put = cluster.put(value as usize % 3, "key", b"", value);
         cluster.wait_for_put(put).expect("all nodes are up");
-        (0..3).for_each(|node| cluster.lose_power(node));
-        (0..3).for_each(|node| cluster.start(node));
+        for node in 0..3 {
+            cluster.lose_power(node);
+        }
+        for node in 0..3 {
+            cluster.start(node);
+        }
     }
     let read = cluster.get(0, "key", 2);
     assert_eq!(cluster.wait_for_get(read).expect("all nodes are up").0, (1..=20).collect::<Vec<_>>());
@@ -128,12 +132,18 @@ fn lww_delete_outlives_hints_on_fallbacks() {
     for is_exchange_blocked in [false, true] {
         let mut cluster = Scenario::last_write_wins(5);
         let (owners, fallbacks) = cluster.owners_and_others();
-        owners.iter().for_each(|owner| cluster.crash(*owner));
+        for owner in owners.iter() {
+            cluster.crash(*owner);
+        }
         cluster.wait(10_000_000);
         let put = cluster.put(fallbacks[0], "key", b"", 1);
         cluster.wait_for_put(put).expect("two fallbacks accept the write");
-        fallbacks.iter().for_each(|fallback| cluster.crash(*fallback));
-        owners.iter().for_each(|owner| cluster.start(*owner));
+        for fallback in fallbacks.iter() {
+            cluster.crash(*fallback);
+        }
+        for owner in owners.iter() {
+            cluster.start(*owner);
+        }
         cluster.wait(10_000_000);
         let delete = cluster.delete(owners[0], "key", b"");
         cluster.wait_for_put(delete).expect("all owners are up");
@@ -143,7 +153,9 @@ fn lww_delete_outlives_hints_on_fallbacks() {
                 cluster.hold("Roots", from, to);
             }
         }
-        fallbacks.iter().for_each(|fallback| cluster.start(*fallback));
+        for fallback in fallbacks.iter() {
+            cluster.start(*fallback);
+        }
         cluster.wait(120_000_000);
         cluster.release();
         cluster.wait(90_000_000);
@@ -240,7 +252,9 @@ fn touch_succeeds_after_concurrent_touches() {
     let touches = [cluster.touch(0, "session"), cluster.touch(1, "session")];
     cluster.wait(100_000);
     cluster.release();
-    touches.into_iter().for_each(|touch| drop(cluster.wait_for_put(touch).expect("all nodes are up")));
+    for touch in touches {
+        drop(cluster.wait_for_put(touch).expect("all nodes are up"));
+    }
     let read = cluster.get(2, "session", 3);
     assert_eq!(cluster.wait_for_get(read).expect("all nodes are up").0, [1]);
     let touch = cluster.touch(2, "session");
@@ -413,7 +427,9 @@ fn second_attempt_of_slow_forward_succeeds() {
     cluster.wait(1_200_000);
     assert_eq!(cluster.release(), 1);
     // Only the first owner can complete the put.
-    owners[1..].iter().for_each(|owner| cluster.hold("Forward", others[0], *owner));
+    for owner in owners[1..].iter() {
+        cluster.hold("Forward", others[0], *owner);
+    }
     assert_eq!(cluster.wait_for_replies(put), replied(1));
     let put = cluster.command(owners[1], "key", INCREMENT, 1_000);
     assert_eq!(cluster.wait_for_replies(put), replied(2));

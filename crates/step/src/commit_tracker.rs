@@ -142,10 +142,9 @@ impl CommitTracker {
         {
             self.in_flight.pop_front();
             self.bytes -= bytes;
-            staged_at
-                .and_then(|_| self.foreground_staged_at.pop_front())
-                .into_iter()
-                .for_each(&mut on_durable);
+            if let Some(staged) = staged_at.and_then(|_| self.foreground_staged_at.pop_front()) {
+                on_durable(staged);
+            }
         }
         self.check_invariants();
     }

@@ -190,7 +190,9 @@ impl Checkpointer {
             Ok(true) => self.throttle(started_at.elapsed()),
             Ok(false) => {
                 let mut buffer = self.shared.buffer();
-                self.filter_builder.take().into_iter().for_each(|builder| builder.finish(&mut buffer));
+                for builder in self.filter_builder.take() {
+                    builder.finish(&mut buffer);
+                }
             }
             Err(error) => {
                 tracing::warn!(%error, "cannot read the engine's keys to build the key filter; writes of new keys are slower \
@@ -456,7 +458,9 @@ impl Checkpointer {
         // If this fails, the manifest may refer to either engine, so both must stay.
         paths.iter().try_for_each(|path| persist_temp(path)).map_err(CheckpointError::ReplaceManifest)?;
         self.emit(Event::ManifestWritten);
-        copied.into_iter().for_each(|copied| self.switch_engine(copied));
+        for copied in copied {
+            self.switch_engine(copied);
+        }
         Ok(())
     }
 

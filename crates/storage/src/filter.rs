@@ -80,11 +80,15 @@ impl Filters {
     }
 
     pub(crate) fn insert(&mut self, hash: u64) {
-        self.current.iter_mut().chain(&mut self.next).for_each(|filters| filters.keys.insert(hash));
+        for filters in self.current.iter_mut().chain(&mut self.next) {
+            filters.keys.insert(hash);
+        }
     }
 
     pub(crate) fn insert_chunked(&mut self, hash: u64) {
-        self.current.iter_mut().chain(&mut self.next).for_each(|filters| filters.chunked.insert(hash));
+        for filters in self.current.iter_mut().chain(&mut self.next) {
+            filters.chunked.insert(hash);
+        }
     }
 
     /// Returns `true` if there is no Bloom filter yet, or its key count has more than doubled, by a fixed
@@ -99,7 +103,9 @@ impl Filters {
     /// which the engine scan may miss.
     pub(crate) fn start_rebuild(&mut self, buffered: impl Iterator<Item = u64>) {
         let next = self.next.insert(KeyFilters::default());
-        buffered.for_each(|hash| next.keys.insert(hash));
+        for hash in buffered {
+            next.keys.insert(hash);
+        }
     }
 
     /// Installs filters that were built from a scan of all engine keys.
@@ -177,7 +183,9 @@ impl Layer {
         let mixed = mix(hash);
         let at = self.block_of(mixed);
         let block = &mut self.blocks[at];
-        bits(mixed).for_each(|(word, bit)| block[word] |= bit);
+        for (word, bit) in bits(mixed) {
+            block[word] |= bit;
+        }
         self.remaining -= 1;
     }
 }
@@ -258,7 +266,9 @@ mod tests {
         for filter in [Filter::with_capacity(50_000), Filter::default()] {
             let mut filter = filter;
             assert!(!filter.may_contain(7));
-            (0..50_000).for_each(|key| filter.insert(mix(key)));
+            for key in 0..50_000 {
+                filter.insert(mix(key));
+            }
             assert!((0..50_000).all(|key| filter.may_contain(mix(key))));
             let false_positives = (50_000..150_000).filter(|key| filter.may_contain(mix(*key))).count();
             assert!(false_positives < 2_000, "{false_positives} false positives in 100,000");

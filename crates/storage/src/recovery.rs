@@ -181,7 +181,9 @@ impl RecoveredStore {
         if self.lost_metadata {
             self.retain_meta(options.tolerates_loss)?;
         }
-        self.verification.corrupt_partitions.keys().for_each(|partition| self.buffer.mark_dirty(*partition));
+        for partition in self.verification.corrupt_partitions.keys() {
+            self.buffer.mark_dirty(*partition);
+        }
         Ok(self)
     }
 

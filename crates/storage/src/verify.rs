@@ -105,8 +105,12 @@ pub(crate) fn verify(
     let found = reader.sum(&scope, &stored)?;
     if scope.is_complete() {
         let mut known = KeyFilters::with_capacity(found.hashes.len() as u64 + pending.len() as u64);
-        pending.keys().filter_map(RowKey::filter_hash).for_each(|hash| known.add(hash, false));
-        found.hashes.iter().for_each(|(hash, is_chunked)| known.add(*hash, *is_chunked));
+        for hash in pending.keys().filter_map(RowKey::filter_hash) {
+            known.add(hash, false);
+        }
+        for (hash, is_chunked) in found.hashes.iter() {
+            known.add(*hash, *is_chunked);
+        }
         buffer.filters.finish_rebuild(known);
     }
 
@@ -249,8 +253,12 @@ impl ScanTotals {
     }
 
     fn add(&mut self, other: Self) {
-        other.leaves.into_iter().for_each(|(leaf, sum)| self.leaves.entry(leaf).or_default().add(sum));
-        other.hints.into_iter().for_each(|(target, sum)| self.hints.entry(target).or_default().add(sum));
+        for (leaf, sum) in other.leaves {
+            self.leaves.entry(leaf).or_default().add(sum);
+        }
+        for (target, sum) in other.hints {
+            self.hints.entry(target).or_default().add(sum);
+        }
         self.hashes.extend(other.hashes);
         self.unreadable.extend(other.unreadable);
     }

@@ -15,7 +15,9 @@ use gramme_storage::{
 
 /// Runs `test` for each persistent engine.
 fn each_on_disk(test: impl Fn(EngineKind)) {
-    EngineKind::ALL.iter().filter(|engine| **engine != EngineKind::Memory).for_each(|engine| test(*engine));
+    for engine in EngineKind::ALL.iter().filter(|engine| **engine != EngineKind::Memory) {
+        test(*engine);
+    }
 }
 
 /// A missing engine is replaced, and its partitions are reported as corrupt until the corruption marker is
@@ -50,7 +52,9 @@ fn missing_engine_files_are_detected() {
 fn false_corruption_report_loses_no_data() {
     each_on_disk(|engine| {
         let mut fixture = TestStore::new(engine);
-        (0..50).for_each(|key| fixture.put(&format!("key-{key}"), 100, true));
+        for key in 0..50 {
+            fixture.put(&format!("key-{key}"), 100, true);
+        }
         // On a full disk, engines fail until they are reopened.
         fixture.store().report_corruption("possibly a full disk");
         let opened = fixture.reopen_unchecked();
@@ -138,7 +142,9 @@ fn missing_object_is_detected() {
 fn corrupt_log_loses_only_the_damaged_batch() {
     each_on_disk(|engine| {
         let mut fixture = TestStore::new(engine);
-        (0..5).for_each(|key| fixture.put(&format!("key-{key}"), 100, true));
+        for key in 0..5 {
+            fixture.put(&format!("key-{key}"), 100, true);
+        }
         fixture.crash();
         let log = fixture.newest_segment();
         let mut flipped = fs::read(&log).expect("the log");
@@ -173,7 +179,9 @@ fn corrupt_log_loses_only_the_damaged_batch() {
 fn corrupt_block_seen_only_by_merge_is_found_on_restart() {
     let mut fixture = TestStore::new(EngineKind::Fjall);
     for round in 0..3 {
-        (0..20).for_each(|key| fixture.put(&format!("large-{key}"), 100_000 + round, true));
+        for key in 0..20 {
+            fixture.put(&format!("large-{key}"), 100_000 + round, true);
+        }
         fixture.close_and_open();
     }
     fixture.close();
@@ -213,7 +221,9 @@ fn corrupt_block_seen_only_by_merge_is_found_on_restart() {
 fn references_after_corrupt_batch_are_dropped() {
     each_on_disk(|engine| {
         let mut fixture = TestStore::new(engine);
-        (0..4).for_each(|_| fixture.patch("hash", 20_000));
+        for _ in 0..4 {
+            fixture.patch("hash", 20_000);
+        }
         let (hash, key) = object("hash");
         let other = object("other");
         let mut ops = vec![fixture.row(hash, &key, common::patched_value(hash, 20_000, 5))];
@@ -247,7 +257,9 @@ fn damage_to_checkpointed_part_of_log_loses_nothing() {
             fixture.put("old", 100, true);
             fixture.commit(vec![BatchOp::Meta { name: "user".into(), value: "app".into() }], true);
             fixture.close_and_open();
-            (0..later_writes).for_each(|key| fixture.put(&format!("key-{key}"), 100, true));
+            for key in 0..later_writes {
+                fixture.put(&format!("key-{key}"), 100, true);
+            }
             fixture.crash();
             flip(&fixture.newest_segment(), |_| at);
             let opened = fixture.reopen_unchecked();
@@ -286,7 +298,9 @@ fn records_that_tolerate_loss_survive_a_corrupt_log() {
 fn damage_to_the_end_of_a_table_loses_nothing() {
     for distance in [10, 20, 37, 60, 120, 600, 1_200, 1_500] {
         let mut fixture = TestStore::new(EngineKind::Fjall);
-        (0..500).for_each(|key| fixture.put(&format!("key-{key}"), 100, false));
+        for key in 0..500 {
+            fixture.put(&format!("key-{key}"), 100, false);
+        }
         fixture.store().report_corruption("a scrub would find the damage");
         fixture.close();
         flip(&tables(&fixture.path())[0], |table| table.len() - distance);
@@ -300,9 +314,13 @@ fn damage_to_the_end_of_a_table_loses_nothing() {
 #[test]
 fn repair_replaces_only_the_corrupt_table_and_keeps_the_original() {
     let mut fixture = TestStore::new(EngineKind::Fjall);
-    (0..1_000).for_each(|key| fixture.put(&format!("old-{key}"), 400, false));
+    for key in 0..1_000 {
+        fixture.put(&format!("old-{key}"), 400, false);
+    }
     fixture.store().checkpoint();
-    (0..100).for_each(|key| fixture.put(&format!("new-{key}"), 400, false));
+    for key in 0..100 {
+        fixture.put(&format!("new-{key}"), 400, false);
+    }
     fixture.store().report_corruption("a scrub would find the damage");
     fixture.close();
     let [small, large] = tables(&fixture.path()).try_into().expect("two tables");
@@ -329,10 +347,14 @@ fn repair_replaces_only_the_corrupt_table_and_keeps_the_original() {
 /// `size` bytes, half of which replace older ones.
 fn store_with_two_tables(size: usize) -> (TestStore, PathBuf, PathBuf) {
     let mut fixture = TestStore::new(EngineKind::Fjall);
-    (0..1_000).for_each(|key| fixture.put(&format!("key-{key}"), 400, false));
+    for key in 0..1_000 {
+        fixture.put(&format!("key-{key}"), 400, false);
+    }
     fixture.store().checkpoint();
     let [old] = tables(&fixture.path()).try_into().expect("one table");
-    (950..1_050).for_each(|key| fixture.put(&format!("key-{key}"), size, false));
+    for key in 950..1_050 {
+        fixture.put(&format!("key-{key}"), size, false);
+    }
     fixture.store().report_corrupt_file("a checksum does not match");
     fixture.close();
     let new = tables(&fixture.path()).into_iter().find(|table| *table != old).expect("a second table");
@@ -449,10 +471,14 @@ fn corrupt_file_is_repaired_even_after_recent_verification() {
 #[test]
 fn repeated_repair_keeps_each_file_once() {
     let mut fixture = TestStore::new(EngineKind::Fjall);
-    (0..3).for_each(|key| fixture.put(&format!("key-{key}"), 100, true));
+    for key in 0..3 {
+        fixture.put(&format!("key-{key}"), 100, true);
+    }
     fixture.crash();
     flip(&fixture.newest_segment(), position_of("key-0"));
-    (0..3).for_each(|_| drop(fixture.reopen_unchecked()));
+    for _ in 0..3 {
+        drop(fixture.reopen_unchecked());
+    }
     let segments = gramme_storage::quarantine_directories(&fixture.path())
         .into_iter()
         .filter_map(|kept| fs::metadata(kept.join("log/0000000000000001.log")).ok());

@@ -33,7 +33,9 @@ fn populated_store(engine: EngineKind) -> TestStore {
         }
         fixture.put("large", 150_000, true);
         // The checks below recognize older values by their shorter length.
-        (0..3).for_each(|step| fixture.patch("patched", 7_000 + 1_700 * (3 * round + step)));
+        for step in 0..3 {
+            fixture.patch("patched", 7_000 + 1_700 * (3 * round + step));
+        }
         fixture.put(&format!("gone-{round}"), 50, true);
         fixture.remove(&format!("gone-{round}"));
         if round < 2 {
@@ -41,7 +43,9 @@ fn populated_store(engine: EngineKind) -> TestStore {
         }
     }
     // The newest segment must contain data too.
-    (0..10).for_each(|key| fixture.put(&format!("key-{key}"), 600, true));
+    for key in 0..10 {
+        fixture.put(&format!("key-{key}"), 600, true);
+    }
     fixture
 }
 
@@ -239,7 +243,9 @@ fn missing_file_never_deletes_unreplicated_rows() {
 #[test]
 fn corruption_in_running_store_is_repaired_on_reopen() {
     let mut fixture = TestStore::new(EngineKind::Fjall);
-    (0..2_000).for_each(|key| fixture.put(&format!("key-{key}"), 400, false));
+    for key in 0..2_000 {
+        fixture.put(&format!("key-{key}"), 400, false);
+    }
     // An open store would cache these few blocks and never read the corrupt bytes. Opening the store does not
     // read them.
     fixture.close();

@@ -105,10 +105,9 @@ fn write_until(directory: &Path, trigger: &str, count: usize, acked: &mut BTreeM
     }
     child.kill().expect("the writer is running");
     // Lines that are still in the pipe are acknowledged writes too.
-    lines
-        .map_while(Result::ok)
-        .filter(|line| line.matches(' ').count() == 2)
-        .for_each(|line| record_ack(&line));
+    for line in lines.map_while(Result::ok).filter(|line| line.matches(' ').count() == 2) {
+        record_ack(&line);
+    }
     child.wait().expect("the writer exits");
 }
 

@@ -15,7 +15,9 @@ fn only_changed_bytes_are_logged_and_rows_survive_restarts() {
             // The whole row fills a segment, so the references are in the next one.
             fixture.patch("hash", 380_000);
             let before = fixture.store().stats().commitlog_written_bytes;
-            (0..5).for_each(|_| fixture.patch("hash", 380_000));
+            for _ in 0..5 {
+                fixture.patch("hash", 380_000);
+            }
             let logged = fixture.store().stats().commitlog_written_bytes - before;
             assert!(logged < 5 * 2_000, "{engine:?}: {logged}");
             match round {
@@ -24,7 +26,9 @@ fn only_changed_bytes_are_logged_and_rows_survive_restarts() {
                 2 => fixture.remove("hash"),
                 _ => {}
             }
-            (0..2).for_each(|_| fixture.patch("hash", 380_000));
+            for _ in 0..2 {
+                fixture.patch("hash", 380_000);
+            }
             fixture.reopen();
             fixture.check();
         }
@@ -66,7 +70,9 @@ fn many_references_trigger_checkpoint() {
     let mut fixture = TestStore::new(EngineKind::Memory);
     fixture.options.checkpoint_bytes = 200_000;
     fixture.reopen();
-    (0..140).for_each(|_| fixture.patch("hash", 190_000));
+    for _ in 0..140 {
+        fixture.patch("hash", 190_000);
+    }
     while fixture.store().stats().checkpoints == 0 {
         std::thread::yield_now();
     }

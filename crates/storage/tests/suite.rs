@@ -102,12 +102,16 @@ fn records_deltas_and_meta_are_recovered_in_order() {
 fn partition_split_does_not_rewrite_objects() {
     for_each_engine(|engine| {
         let mut fixture = TestStore::new(engine);
-        (0..200).for_each(|number| fixture.put(&format!("key-{number}"), 9, true));
+        for number in 0..200 {
+            fixture.put(&format!("key-{number}"), 9, true);
+        }
         fixture.close_and_open();
         let total_of = |part: PartitionId| {
             let digests = fixture.expected().iter().filter(|(_, (hash, _))| part.contains(KeyHash(*hash)));
             let mut total = Leaf::default();
-            digests.for_each(|(key, (_, value))| total.replace(None, Some(common::digest(key, value))));
+            for (key, (_, value)) in digests {
+                total.replace(None, Some(common::digest(key, value)));
+            }
             total
         };
         let mut rows = Vec::new();
@@ -190,7 +194,9 @@ fn defrag_shrinks_engine_after_most_rows_are_deleted() {
         fixture.put(&format!("key-{key}"), 60_000 + 20_000 * (key % 2), false);
     }
     fixture.store().checkpoint();
-    (10..400).for_each(|key| fixture.remove(&format!("key-{key}")));
+    for key in 10..400 {
+        fixture.remove(&format!("key-{key}"));
+    }
     fixture.store().set_stored_bytes(700_000);
     let mut rounds = 0;
     while fixture.store().stats().engine_defrags == 0 {
@@ -383,10 +389,12 @@ fn space_is_reclaimed_while_the_store_is_in_use() {
         if round % 10 == 0 {
             fixture.reopen();
         }
-        (0..20).for_each(|_| {
+        for _ in 0..20 {
             fixture.put(&format!("key-{}", rng.random_range(0..60)), 50 << rng.random_range(4..12), false);
-        });
-        (0..5).for_each(|_| fixture.remove(&format!("key-{}", rng.random_range(0..60))));
+        }
+        for _ in 0..5 {
+            fixture.remove(&format!("key-{}", rng.random_range(0..60)));
+        }
         fixture.store().checkpoint();
         fixture.check();
         assert_eq!(
@@ -394,7 +402,9 @@ fn space_is_reclaimed_while_the_store_is_in_use() {
             fixture.expected().len()
         );
     }
-    (0..60).for_each(|key| fixture.remove(&format!("key-{key}")));
+    for key in 0..60 {
+        fixture.remove(&format!("key-{key}"));
+    }
     fixture.store().checkpoint();
     while gramme_engine::disk_bytes(&fixture.path().join("engine")).expect("an engine") > 400_000 {
         std::thread::sleep(std::time::Duration::from_millis(10));
@@ -714,7 +724,9 @@ fn open_rejects_changed_leaf_bits_or_switch_to_memory_engine() {
 fn store_switches_engine_while_in_use() {
     let persistent = || EngineKind::ALL.iter().copied().filter(|kind| *kind != EngineKind::Memory);
     let mut fixture = TestStore::new(EngineKind::Sled);
-    (0..300).for_each(|key| fixture.put(&format!("key-{key}"), 300, true));
+    for key in 0..300 {
+        fixture.put(&format!("key-{key}"), 300, true);
+    }
     for engine in persistent().chain([EngineKind::Sled]) {
         fixture.close();
         fixture.options.engine = Some(engine);

@@ -118,7 +118,9 @@ impl Builder {
         cluster.issue_client_certificate()?;
         if self.access == Access::TlsAndUsers {
             let ca = TrustedCa::read(&cluster.ca_file())?;
-            cluster.nodes.iter_mut().for_each(|node| node.set_credentials(Some(ca.clone()), None));
+            for node in cluster.nodes.iter_mut() {
+                node.set_credentials(Some(ca.clone()), None);
+            }
         }
         cluster.restart(0)?;
         cluster.wait_until_ready()?;

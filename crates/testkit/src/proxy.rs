@@ -96,7 +96,9 @@ impl Proxy {
     /// Removes all faults.
     pub fn heal(&self) {
         let mut faults = self.faults.lock().unwrap_or_else(PoisonError::into_inner);
-        faults.iter_mut().flatten().for_each(|path| *path = PathFaults::default());
+        for path in faults.iter_mut().flatten() {
+            *path = PathFaults::default();
+        }
     }
 }
 

@@ -92,7 +92,9 @@ impl RawClient {
         for command in commands.lines() {
             out += &format!("*{}\r\n", command.split(' ').count());
             let words = command.split(' ').map(|word| word.replace("_SP_", " "));
-            words.for_each(|word| out += &format!("${}\r\n{word}\r\n", word.len()));
+            for word in words {
+                out += &format!("${}\r\n{word}\r\n", word.len());
+            }
         }
         Ok(self.0.get_mut().write_all(out.as_bytes())?)
     }

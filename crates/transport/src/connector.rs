@@ -76,7 +76,9 @@ impl Connector {
 
 impl Drop for Connector {
     fn drop(&mut self) {
-        lock(&self.endpoints).iter().flatten().for_each(Endpoint::close_now);
+        for endpoint in lock(&self.endpoints).iter().flatten() {
+            endpoint.close_now();
+        }
     }
 }
 

@@ -216,11 +216,15 @@ mod tests {
     fn decoder_reassembles_frames_from_any_chunk_size() {
         let mut bytes = Vec::new();
         let sent = [frame(b""), frame(b"hello"), Frame::control(Kind::Ping, 9)];
-        sent.iter().for_each(|frame| frame.encode(&mut bytes));
+        for frame in sent.iter() {
+            frame.encode(&mut bytes);
+        }
         for size in 1..bytes.len() {
             let mut decoder = Decoder::new(100);
             let mut frames = Vec::new();
-            bytes.chunks(size).for_each(|piece| decoder.feed(piece, &mut frames).expect("frames"));
+            for piece in bytes.chunks(size) {
+                decoder.feed(piece, &mut frames).expect("frames");
+            }
             assert!(frames == sent && decoder.is_empty(), "pieces of {size}");
         }
     }

@@ -146,7 +146,9 @@ async fn handler_is_aborted_when_call_is_canceled() {
     }
     let rejected = Pool::new(client(&ca, "bob")).call(address, "", TEST_TIMEOUT).await;
     assert!(matches!(rejected, Err(RequestError::Busy)), "{rejected:?}");
-    calls[1..].iter().for_each(tokio::task::JoinHandle::abort);
+    for call in &calls[1..] {
+        call.abort();
+    }
     wait_for_count(3).await;
     serving.abort();
     wait_for_count(1).await;

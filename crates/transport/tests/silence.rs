@@ -84,7 +84,9 @@ async fn connection_survives_timeout_of_large_frame() {
         connection.send(frame).expect("an open connection");
     };
     // These frames wait for memory, so the receiver does not start to read the next one.
-    (0..5).for_each(|id| send(id, 200 << 10));
+    for id in 0..5 {
+        send(id, 200 << 10);
+    }
     send(5, 3 << 20);
     sleep(Duration::from_secs(190)).await;
     for _ in 0..5 {

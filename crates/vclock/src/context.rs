@@ -122,7 +122,9 @@ impl Context {
     pub fn intersection(&self, other: &Self) -> Self {
         let mut part: Self = other.extra_dots.iter().copied().filter(|&dot| self.covers(dot)).collect();
         let entries = other.vector.iter().filter(|&(actor, counter)| self.vector.get(actor) >= counter);
-        entries.for_each(|(actor, counter)| part.advance(actor, counter));
+        for (actor, counter) in entries {
+            part.advance(actor, counter);
+        }
         part
     }
 

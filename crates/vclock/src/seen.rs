@@ -138,7 +138,9 @@ impl SeenSet {
         let mut part: Context = dots.collect();
         let entries =
             context.vector().iter().filter(|&(actor, counter)| self.is_range_settled(actor, 1, counter));
-        entries.for_each(|(actor, counter)| part.advance(actor, counter));
+        for (actor, counter) in entries {
+            part.advance(actor, counter);
+        }
         part
     }
 

@@ -71,7 +71,10 @@ impl VersionVector {
     pub fn join(&mut self, other: &Self) {
         if other.entries.iter().all(|&(actor, _)| self.position(actor).is_ok()) {
             // Fast path: there are usually no new actors to insert.
-            return other.entries.iter().for_each(|&(actor, counter)| self.advance(actor, counter));
+            for &(actor, counter) in other.entries.iter() {
+                self.advance(actor, counter);
+            }
+            return;
         }
         let mut joined = Entries::with_capacity(self.entries.len() + other.entries.len());
         let mut ours = self.entries.as_slice();

@@ -193,7 +193,8 @@ proptest! {
     /// A seen-set behaves exactly like a plain set of counters.
     #[test]
     fn seen_set_contains_exactly_inserted_dots(ranges in prop::collection::vec((1..80_u64, 0..9_u64), 0..40)) {
-        let (mut seen, mut model) = (SeenSet::new(), BTreeSet::new());
+        let mut seen = SeenSet::new();
+        let mut model = BTreeSet::new();
         for (first, more) in ranges {
             let fresh = (first..=first + more).filter(|counter| model.insert(*counter)).count() > 0;
             prop_assert_eq!(seen.insert_range(Actor(1), first, first + more), fresh);
@@ -262,7 +263,9 @@ fn retirement_settles_missing_dots_but_keeps_set_exact() {
 fn retired_actor_keeps_at_most_64_gaps() {
     for (gaps, kept) in [(64, 64), (65, 0)] {
         let mut seen = SeenSet::new();
-        (1..=gaps).for_each(|gap| _ = seen.insert(Dot::new(Actor(7), 2 * gap)));
+        for gap in 1..=gaps {
+            seen.insert(Dot::new(Actor(7), 2 * gap));
+        }
         let mut peer = seen.clone();
         seen.retire(Actor(7));
         assert_eq!(seen.gap_count(), kept);

@@ -56,7 +56,8 @@ proptest! {
     #[test]
     fn context_order_is_inclusion_and_agrees_with_equality(a in steps(), b in steps()) {
         let expected = subset_order(&model(&a), &model(&b));
-        let (a, b) = (build(&a), build(&b));
+        let a = build(&a);
+        let b = build(&b);
         prop_assert_eq!(a.partial_cmp(&b), expected);
         prop_assert_eq!(a == b, expected == Some(Ordering::Equal));
     }
@@ -67,7 +68,8 @@ proptest! {
             model(steps).into_iter().filter(|step| matches!(step, Step::Advance(_))).collect()
         };
         let expected = subset_order(&entries(&a), &entries(&b));
-        let (a, b) = (build(&a), build(&b));
+        let a = build(&a);
+        let b = build(&b);
         prop_assert_eq!(a.vector().partial_cmp(b.vector()), expected);
         prop_assert_eq!(a.vector() == b.vector(), expected == Some(Ordering::Equal));
     }

@@ -41,8 +41,12 @@ fn main() -> anyhow::Result<()> {
             let lines = |all: &BTreeMap<u32, BTreeSet<String>>| all.get(&leaf).unwrap_or(&none).clone();
             let ours = lines(&our_lines);
             let theirs = lines(&their_lines);
-            ours.difference(&theirs).for_each(|line| println!("- {line}"));
-            theirs.difference(&ours).for_each(|line| println!("+ {line}"));
+            for line in ours.difference(&theirs) {
+                println!("- {line}");
+            }
+            for line in theirs.difference(&ours) {
+                println!("+ {line}");
+            }
         }
     }
     println!("{sums} sums compared");

@@ -32,6 +32,10 @@ fn main() -> anyhow::Result<()> {
         eprintln!("Error: {error}");
         process::exit(1)
     };
-    thread::scope(|scope| (0..8).for_each(|_| _ = scope.spawn(|| serve().unwrap_or_else(fail))));
+    thread::scope(|scope| {
+        for _ in 0..8 {
+            scope.spawn(|| serve().unwrap_or_else(fail));
+        }
+    });
     Ok(())
 }

@@ -81,7 +81,9 @@ pub fn run(args: &Args) -> anyhow::Result<()> {
     }
     make(args, &targets, &artifacts)?;
     test::check_contents(&artifacts, &targets)?;
-    names(&artifacts)?.iter().for_each(|name| println!("{}", artifacts.join(name).display()));
+    for name in names(&artifacts)?.iter() {
+        println!("{}", artifacts.join(name).display());
+    }
     Ok(())
 }
 

@@ -178,7 +178,9 @@ impl Response {
             | Self::Explain(Err(error)) => error.name_nodes(name_of),
             Self::Put(Err(error)) => error.name_nodes(name_of),
             Self::SetProperties(Err(PropertiesError::Unacknowledged { missing })) => {
-                missing.iter_mut().for_each(|node| node.name = name_of(node.id));
+                for node in missing.iter_mut() {
+                    node.name = name_of(node.id);
+                }
             }
             _ => {}
         }

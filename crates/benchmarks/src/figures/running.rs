@@ -101,7 +101,9 @@ fn versions(gramme: &Path) -> anyhow::Result<Table> {
     let cluster = TestCluster::builder(NODES).binary(gramme).proxy().start_dev(&[])?;
     let is_done = AtomicBool::new(false);
     std::thread::scope(|scope| {
-        (0..CLIENTS).for_each(|_| drop(scope.spawn(|| shop(&cluster, &is_done))));
+        for _ in 0..CLIENTS {
+            drop(scope.spawn(|| shop(&cluster, &is_done)));
+        }
         sleep(Duration::from_secs(4));
         for (one, other) in ISOLATED_NODES
             .iter()

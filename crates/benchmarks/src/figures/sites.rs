@@ -66,7 +66,9 @@ pub(crate) fn run() -> anyhow::Result<()> {
     let both = site(0).send("GET", CART, &[("accept", "multipart/mixed")], b"")?.assert_status(300)?;
     let text = String::from_utf8_lossy(&both.body);
     ensure!(text.contains("milk, bread") && text.contains("milk, eggs"), "{text}");
-    (0..2).for_each(|at| record(3.0, at, "get", "milk, bread | milk, eggs".to_owned()));
+    for at in 0..2 {
+        record(3.0, at, "get", "milk, bread | milk, eggs".to_owned());
+    }
     let merged = site(1)
         .put(CART, &[("x-gramme-context", both.context()?)], b"milk, bread, eggs")?
         .assert_status(204)?;

@@ -44,7 +44,9 @@ fn render(status: &RecoveryStatus, is_dry_run: bool) -> String {
         false => format!("{partitions} on this node became quorum-eligible. This abandoned"),
     };
     output += " the writes that only this node had; the other nodes restore the rest. Affected partitions:\n";
-    status.groups.iter().for_each(|group| output += &render_group(group));
+    for group in status.groups.iter() {
+        output += &render_group(group);
+    }
     output
 }
 

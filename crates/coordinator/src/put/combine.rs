@@ -203,7 +203,9 @@ impl Coordinator {
                     .waiting
                     .insert(cx, deadline, memory, WaitingPut { put_id, put, is_separate: false })
                     .id();
-                queues.queues.get_mut(&hashed_key.key).into_iter().for_each(|queue| queue.ids.push_back(id));
+                for queue in queues.queues.get_mut(&hashed_key.key) {
+                    queue.ids.push_back(id);
+                }
             }
         }
     }
@@ -303,13 +305,17 @@ impl Coordinator {
                 }
             }
             Err(error) => {
-                puts.into_iter().for_each(|each| self.complete(cx, each.put_id, Err(error.clone())));
+                for each in puts {
+                    self.complete(cx, each.put_id, Err(error.clone()));
+                }
             }
         }
         let Some(queue) = self.put_queues.queues.get_mut(&key) else {
             return debug_panic!("a running batch has no queue");
         };
-        requeued.into_iter().rev().for_each(|id| queue.ids.push_front(id));
+        for id in requeued.into_iter().rev() {
+            queue.ids.push_front(id);
+        }
         if queue.ids.is_empty() {
             return drop(self.put_queues.queues.remove(&key));
         }

@@ -63,7 +63,9 @@ impl Cluster {
             rng: StdRng::seed_from_u64(seed),
         };
         let records = initial_records(nodes);
-        ids(nodes).for_each(|id| cluster.start(id, 0, records.clone()));
+        for id in ids(nodes) {
+            cluster.start(id, 0, records.clone());
+        }
         cluster
     }
 

@@ -114,7 +114,9 @@ fn revoke_secret(cluster: &TestCluster, command: &str, is_immediate: bool) -> an
     let mut attacks = (0..3).map(|at| Attack::start(cluster, at)).collect::<anyhow::Result<Vec<_>>>()?;
     cluster.admin(0, &Vec::from_iter(format!("user {command}").replace("FILE", &file).split(' ')))?;
     if is_immediate {
-        attacks.iter_mut().for_each(Attack::finish_writes);
+        for attack in attacks.iter_mut() {
+            attack.finish_writes();
+        }
     }
     for (at, attack) in attacks.into_iter().enumerate() {
         attack.check_has_ended()?;

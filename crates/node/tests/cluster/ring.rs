@@ -372,7 +372,9 @@ impl KeyModel {
     fn acknowledge(&mut self, value: u64, replaced: &BTreeSet<u64>) {
         self.acked = Some(value);
         self.unknown.retain(|unknown, _| !replaced.contains(unknown));
-        self.unknown.values_mut().for_each(|replaces| *replaces = false);
+        for replaces in self.unknown.values_mut() {
+            *replaces = false;
+        }
     }
 }
 

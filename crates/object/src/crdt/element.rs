@@ -106,7 +106,9 @@ impl Union {
             Self::Bitmap => {
                 let mut bytes = one.to_vec();
                 bytes.resize(one.len().max(other.len()), 0);
-                bytes.iter_mut().zip(other).for_each(|(ours, theirs)| *ours |= theirs);
+                for (ours, theirs) in bytes.iter_mut().zip(other) {
+                    *ours |= theirs;
+                }
                 Some(bytes)
             }
             Self::HyperLogLog => {

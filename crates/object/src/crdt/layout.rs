@@ -500,12 +500,14 @@ impl<'a> Encoder<'a> {
         put_origin(&mut out, cleared_before);
         out.put_u32_le(writers.len() as u32);
         for writer in writers {
-            [writer.actor.0, writer.node, writer.observed.0]
-                .into_iter()
-                .for_each(|part| out.put_u64_le(part));
+            for part in [writer.actor.0, writer.node, writer.observed.0] {
+                out.put_u64_le(part);
+            }
         }
         let mut encoder = Self { form, writers, out, offsets: Vec::new() };
-        key_elements.iter().for_each(|element| encoder.put_element(element));
+        for element in key_elements.iter() {
+            encoder.put_element(element);
+        }
         encoder
     }
 
@@ -538,7 +540,9 @@ impl<'a> Encoder<'a> {
     pub(crate) fn put_entry(&mut self, name: &[u8], elements: &[Element]) {
         self.start_entry();
         put_bytes(&mut self.out, name);
-        elements.iter().for_each(|element| self.put_element(element));
+        for element in elements.iter() {
+            self.put_element(element);
+        }
     }
 
     fn start_entry(&mut self) {

@@ -112,11 +112,9 @@ impl CrdtState {
             (other.len(), other).cmp(&(one.len(), one))
         });
         state.writers = versions.first().map(|first| first.writers.clone()).unwrap_or_default();
-        versions
-            .iter()
-            .skip(1)
-            .flat_map(|version| &version.writers)
-            .for_each(|writer| state.observe(*writer));
+        for writer in versions.iter().skip(1).flat_map(|version| &version.writers) {
+            state.observe(*writer);
+        }
         state.versions = versions;
         state.key_elements = state.merge_elements(|version| Some(version.key_elements.clone()));
         state.expire_lapsed_deadlines();
@@ -204,7 +202,9 @@ impl CrdtState {
         }
         let keep_entries = |state: &mut Self, kind| {
             let others = state.versions.iter_mut().filter(|version| version.kind != Some(kind));
-            others.for_each(EncodedState::clear_entries);
+            for other in others {
+                other.clear_entries();
+            }
         };
         let strings = self.key_elements.iter().filter(|element| !element.is_deadline() && !self.is_drained());
         let mut oldest = strings.map(|element| (element.oldest_write(), Kind::String)).min();
@@ -320,16 +320,17 @@ impl CrdtState {
                         Some(name) => version.position(name, index + 1),
                         None => version.len(),
                     };
-                    bases.iter_mut().for_each(|cursor| cursor.advance(end - index));
+                    for cursor in bases.iter_mut() {
+                        cursor.advance(end - index);
+                    }
                     return Some(Entry::Run(version, index..end));
                 }
                 let name = bases.iter().filter_map(Cursor::name).chain(overridden).min()?;
                 let patched =
                     current_patch.and_then(|_| patches[0].entry).filter(|entry| entry_name(entry) == name);
-                cursors
-                    .iter_mut()
-                    .filter(|cursor| cursor.name() == Some(name))
-                    .for_each(|cursor| cursor.advance(1));
+                for cursor in cursors.iter_mut().filter(|cursor| cursor.name() == Some(name)) {
+                    cursor.advance(1);
+                }
                 let entry = match (changed.next_if_eq(&name), patched) {
                     (None, Some(entry)) => without_marks(entry).map(Entry::Encoded),
                     _ => Some(self.elements(Some(name)))
@@ -519,7 +520,9 @@ impl CrdtState {
         }
         self.decode_all();
         self.cleared_before = self.cleared_before.min(WriteOrigin::first_at(to.prev()));
-        self.writers.iter_mut().for_each(|writer| writer.observed = writer.observed.min(to));
+        for writer in self.writers.iter_mut() {
+            writer.observed = writer.observed.min(to);
+        }
         for Element { origin, anchor, value } in
             self.changes.values_mut().flatten().chain(&mut self.key_elements)
         {

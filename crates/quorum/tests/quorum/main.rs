@@ -516,8 +516,10 @@ proptest! {
     /// For any order of replies, a request responds exactly once, and succeeds only with a quorum.
     #[test]
     fn request_responds_exactly_once(events in prop::collection::vec((1..4_u64, 0..3_u8), 0..12), required in 1..4_u8) {
-        let (mut get, mut put) = (GetFsm::new(&quorum_sets(required), 0), PutFsm::new(&quorum_sets(required), PutRequirements::default()));
-        let (mut responses, mut good) = ([0, 0], std::collections::BTreeSet::new());
+        let mut get = GetFsm::new(&quorum_sets(required), 0);
+        let mut put = PutFsm::new(&quorum_sets(required), PutRequirements::default());
+        let mut responses = [0, 0];
+        let mut good = std::collections::BTreeSet::new();
         let mut failed = std::collections::BTreeSet::new();
         for (node, kind) in events {
             let node = NodeId(node);

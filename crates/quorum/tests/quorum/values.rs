@@ -225,7 +225,9 @@ type Replica = (u8, bool, bool, bool);
 
 fn versions(bits: u8) -> Object {
     let mut object = Object::new();
-    (0..4).filter(|at| bits >> at & 1 == 1).for_each(|at| object.merge(&full(Dot::new(Actor(at + 1), 1))));
+    for at in (0..4).filter(|at| bits >> at & 1 == 1) {
+        object.merge(&full(Dot::new(Actor(at + 1), 1)));
+    }
     object
 }
 

@@ -172,11 +172,15 @@ impl AntiEntropy {
     /// Restarts all exchanges after a partition split, which invalidates their state and requests.
     pub fn reset_after_split(&mut self, local: &mut ShardContext<'_>) {
         let peers = local.cluster.peers.connected();
-        peers.iter().for_each(|peer| self.on_peer_down(local, *peer));
+        for peer in peers.iter() {
+            self.on_peer_down(local, *peer);
+        }
         self.retirement = ActorRetirement::default();
         self.recovery = RecoveryProgress::default();
         self.transfers = PartitionTransfers::default();
-        peers.iter().for_each(|peer| self.on_peer_up(local, *peer));
+        for peer in peers.iter() {
+            self.on_peer_up(local, *peer);
+        }
     }
 
     /// Schedules an early exchange with a peer that is missing data that this node has had `since` that time.
@@ -193,7 +197,9 @@ impl AntiEntropy {
     /// Hints may have been lost with that member, so their owners may be missing writes without knowing it.
     pub fn on_peer_data_loss(&mut self, local: &mut ShardContext<'_>) {
         self.lag.reset(local.cx.now.monotonic);
-        self.peers.values_mut().for_each(|peer| peer.mark_stale(local.cx.now.monotonic));
+        for peer in self.peers.values_mut() {
+            peer.mark_stale(local.cx.now.monotonic);
+        }
         self.set_timer(local.cx);
     }
 
@@ -340,7 +346,9 @@ impl AntiEntropy {
                 continue;
             }
             let sync = exchange.full_syncs.get_mut(&seen.partition);
-            sync.into_iter().for_each(|sync| sync.on_seen(seen, reply, differing.contains(&seen.partition)));
+            for sync in sync {
+                sync.on_seen(seen, reply, differing.contains(&seen.partition));
+            }
         }
         let transfers = &self.transfers;
         let is_compared = |id: &PartitionId| {
@@ -378,7 +386,9 @@ impl AntiEntropy {
         let (true, Some(exchange)) = (peer.on_reply(id).is_some(), &mut peer.exchange) else { return };
         for PartitionLeaves { partition, disk_id, leaves: theirs } in &reply.leaves {
             let mut sync = exchange.full_syncs.get_mut(partition);
-            sync.iter_mut().for_each(|sync| sync.on_disk_id(*disk_id));
+            for sync in sync.iter_mut() {
+                sync.on_disk_id(*disk_id);
+            }
             if !local.store.owns(*partition) {
                 continue;
             }
@@ -400,7 +410,9 @@ impl AntiEntropy {
                 exchange.partitions.push_front(*partition);
                 continue;
             };
-            sync.iter_mut().for_each(|sync| sync.on_leaves(leaves.len()));
+            for sync in sync.iter_mut() {
+                sync.on_leaves(leaves.len());
+            }
             for (leaf, ours, theirs) in leaves {
                 let is_recorded = exchange.digests.len() < MAX_RECORDED_DIGESTS;
                 if is_recorded {
@@ -523,10 +535,9 @@ impl AntiEntropy {
             return debug_panic!("a request has outlived its comparison");
         };
         local.observe_epoch(from, comparison.range.partition, reply.header.epoch);
-        full_syncs
-            .get_mut(&comparison.range.partition)
-            .into_iter()
-            .for_each(|sync| sync.on_disk_id(reply.header.disk_id));
+        for sync in full_syncs.get_mut(&comparison.range.partition) {
+            sync.on_disk_id(reply.header.disk_id);
+        }
         if reply.header.status == ReplicaStatus::DiskError {
             let partition = comparison.range.partition;
             self.transfers.record_read_error(local.cx.now.monotonic, from, partition);
@@ -592,10 +603,9 @@ impl AntiEntropy {
             reply.object.is_empty() || comparison.merge(local, number, &hashed_key.key, &reply.object, false);
         comparison.bytes += reply.object.len() as u64;
         if !is_final {
-            self.peers
-                .get_mut(&from)
-                .into_iter()
-                .for_each(|peer| peer.on_repair_rejected(local.cx.now.monotonic));
+            for peer in self.peers.get_mut(&from) {
+                peer.on_repair_rejected(local.cx.now.monotonic);
+            }
         }
         // The peer's version of a strict key replaces the local one, but only if that merge succeeds.
         let is_replaced = hashed_key.key.is_strict() && !reply.object.is_empty();
@@ -675,7 +685,9 @@ impl AntiEntropy {
             local.cx.stats.anti_entropy_keys_repaired += keys;
         }
         let sync = exchange.full_syncs.get_mut(&range.partition);
-        sync.into_iter().for_each(|sync| sync.on_compared(range.leaves.len(), is_complete));
+        for sync in sync {
+            sync.on_compared(range.leaves.len(), is_complete);
+        }
         self.finish_full_syncs(local, peer);
         self.drive(local);
     }
@@ -691,7 +703,9 @@ impl AntiEntropy {
     /// Updates anti-entropy for a new cluster layout that changes the owners of the partitions in `changed`.
     pub fn on_layout(&mut self, local: &mut ShardContext<'_>, changed: &[PartitionId]) {
         if !changed.is_empty() {
-            self.peers.values_mut().for_each(|peer| peer.on_owners_changed(local.store));
+            for peer in self.peers.values_mut() {
+                peer.on_owners_changed(local.store);
+            }
         }
         self.recovery.on_layout(changed);
         self.retirement.on_layout(local.cx.now.monotonic, changed);

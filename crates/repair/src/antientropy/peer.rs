@@ -233,7 +233,9 @@ impl PeerSchedule {
     /// partition syncs.
     pub(super) fn stop(&mut self, store: &mut ShardStore) -> Option<Exchange> {
         let mut exchange = self.exchange.take()?;
-        exchange.full_syncs.keys().for_each(|partition| store.unwatch(*partition));
+        for partition in exchange.full_syncs.keys() {
+            store.unwatch(*partition);
+        }
         self.previous_digests = std::mem::take(&mut exchange.digests);
         Some(exchange)
     }
@@ -269,7 +271,9 @@ impl PeerSchedule {
         self.previous_seen_sets.clear();
         self.reports = ReportPoll::default();
         let full_syncs = self.exchange.as_mut().map(|exchange| std::mem::take(&mut exchange.full_syncs));
-        full_syncs.iter().flat_map(BTreeMap::keys).for_each(|partition| store.unwatch(*partition));
+        for partition in full_syncs.iter().flat_map(BTreeMap::keys) {
+            store.unwatch(*partition);
+        }
     }
 
     /// Discards the peer's reports, which are valid only for the earlier owners, and cancels the full syncs of

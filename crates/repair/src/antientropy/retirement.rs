@@ -84,7 +84,9 @@ impl ActorRetirement {
         self.backoff_until.retain(|_, deadline| *deadline > now);
         let expired: Vec<_> =
             self.rounds.iter().filter(|(_, round)| round.deadline <= now).map(|(id, _)| *id).collect();
-        expired.into_iter().for_each(|partition| self.back_off(partition, now));
+        for partition in expired {
+            self.back_off(partition, now);
+        }
         let (blocking, next) = local.store.gc_blocking_actors(self.next);
         self.next = next;
         if next.is_none() {

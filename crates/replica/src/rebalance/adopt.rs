@@ -39,7 +39,9 @@ impl GlobalStep<'_> {
         let layout_id = next_layout.id();
         self.adopt_layout(next_layout);
         if self.cluster.map.layout().id() == layout_id {
-            missed.into_iter().for_each(|delta| self.cluster.layouts.record_delta(delta));
+            for delta in missed {
+                self.cluster.layouts.record_delta(delta);
+            }
         }
     }
 
@@ -104,7 +106,9 @@ impl GlobalStep<'_> {
         self.for_each_shard(|cluster, shard| shard.on_layout(cluster, &changed, has_removed_node));
         self.transfers.on_layout(&mut self.shard.cx);
         // Disconnect removed nodes only now that no request depends on them.
-        removed.into_iter().for_each(|peer| self.on_peer_down(peer));
+        for peer in removed {
+            self.on_peer_down(peer);
+        }
         self.for_each_shard(|cluster, shard| shard.process_deferred(cluster));
     }
 

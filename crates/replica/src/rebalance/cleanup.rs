@@ -56,7 +56,9 @@ impl PartitionCleanup {
         }
         if planted!(DropUnconfirmed) {
             let former: Vec<_> = local.store.former_partitions().collect();
-            former.into_iter().for_each(|partition| local.store.start_dropping(local.cx, partition));
+            for partition in former {
+                local.store.start_dropping(local.cx, partition);
+            }
         }
     }
 

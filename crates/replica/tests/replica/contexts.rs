@@ -81,7 +81,9 @@ fn chain_puts(
     let mut context = Bytes::new();
     let lengths = (0..times).map(|request_id| {
         harness.put(request_id, ClientPut { context: Some(context.clone()), ..client_put(value) });
-        harness.take_writes().into_iter().for_each(|write| acknowledge(harness, write));
+        for write in harness.take_writes() {
+            acknowledge(harness, write);
+        }
         harness.commit_all();
         if harness.replies.is_empty() {
             // The put waits a bounded time for owners that the quorum does not need.

@@ -233,7 +233,9 @@ fn adjacent_leaves_are_compared_together_unless_one_is_unreadable() {
         names.clone().find(|key| (harness.partition_of(key), leaf_of(key, partition)) == (partition, leaf))
     };
     let keys: Vec<_> = (0..3).filter_map(in_leaf).collect();
-    keys.iter().zip(9..).for_each(|(key, actor)| harness.receive_write(key, large(actor, 1)));
+    for (key, actor) in keys.iter().zip(9..) {
+        harness.receive_write(key, large(actor, 1));
+    }
     let mut peer = FakePeer { reports_missing: true, keys: keys.clone(), ..FakePeer::default() };
     let log = harness.exchange_for(&peer, 2 * SECOND);
     assert_eq!((log.ranges, &log.repaired), (1, &keys));
@@ -299,7 +301,9 @@ fn unreadable_leaf_does_not_block_repair_of_others() {
     let mut harness = harness(3);
     let mut keys = vec![key(), harness.key_in_other_leaf()];
     keys.sort_by_key(|key| PARTITIONER.hash(key.as_bytes()).0);
-    keys.iter().zip([9, 10]).for_each(|(key, actor)| harness.receive_write(key, large(actor, 1)));
+    for (key, actor) in keys.iter().zip([9, 10]) {
+        harness.receive_write(key, large(actor, 1));
+    }
     let peer = FakePeer {
         reports_missing: true,
         keys: keys.clone(),

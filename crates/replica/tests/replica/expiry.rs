@@ -44,7 +44,9 @@ fn put_acknowledged(harness: &mut Harness, put: ClientPut) -> Dot {
     harness.sent.clear();
     harness.put(1, put);
     let writes = harness.take_writes();
-    writes.iter().for_each(|(to, id, _)| harness.acknowledge(*to, *id, ReplicaStatus::DoneSynced));
+    for (to, id, _) in writes.iter() {
+        harness.acknowledge(*to, *id, ReplicaStatus::DoneSynced);
+    }
     harness.commit_all();
     assert!(matches!(harness.take_response(), Response::Put(Ok(_))));
     writes[0].2.dot
@@ -317,7 +319,9 @@ fn conflicting_expiries_of_one_dot_converge() {
 fn get_of_expiring_value_fails_without_peer_clock_samples() {
     let mut harness = start_harness(3, StoredState::default(), LIMITS);
     harness.skew = 3_600_000_000;
-    [B, C].into_iter().for_each(|node| harness.step(Input::PeerUp(node)));
+    for node in [B, C] {
+        harness.step(Input::PeerUp(node));
+    }
     harness.commit_all();
     harness.sent.clear();
     harness.replies.clear();

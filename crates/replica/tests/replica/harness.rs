@@ -118,7 +118,9 @@ pub(crate) fn without_owners() -> (Harness, Key, Vec<NodeId>) {
     let key = harness.foreign_key();
     let owners = harness.owners_of(&key);
     let others: Vec<_> = (2..=8).map(NodeId).filter(|node| !owners.contains(node)).collect();
-    others.iter().for_each(|node| harness.step(Input::PeerUp(*node)));
+    for node in others.iter() {
+        harness.step(Input::PeerUp(*node));
+    }
     (harness, key, others)
 }
 
@@ -331,7 +333,9 @@ impl Harness {
         let sequence = heartbeat.log_position.sequence + more;
         let boot = heartbeat.boot;
         let mut bytes = b"standing".to_vec();
-        [LOCAL_ID.0, timeline, sequence, boot].iter().for_each(|number| bytes.extend(number.to_le_bytes()));
+        for number in [LOCAL_ID.0, timeline, sequence, boot].iter() {
+            bytes.extend(number.to_le_bytes());
+        }
         SignedPosition {
             log_position: LogPosition { timeline, sequence },
             boot,
@@ -418,7 +422,9 @@ impl Harness {
             }
         }
         informed.retain(|peer| !self.silent_peers.contains(peer));
-        informed.into_iter().for_each(|peer| self.receive_state(peer));
+        for peer in informed {
+            self.receive_state(peer);
+        }
     }
 
     fn complete_read(&mut self, result: Input) {
@@ -556,7 +562,9 @@ impl Harness {
 
     /// Connects the node to all peers.
     pub(crate) fn connect(&mut self) {
-        (2..=self.nodes).for_each(|node| self.step(Input::PeerUp(NodeId(node))));
+        for node in 2..=self.nodes {
+            self.step(Input::PeerUp(NodeId(node)));
+        }
         self.sent.clear();
     }
 

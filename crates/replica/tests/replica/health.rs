@@ -222,9 +222,9 @@ fn cluster_is_unhealthy_while_acknowledged_put_awaits_owners() {
     let writes: Vec<_> =
         harness.sent.iter().filter(|(.., message)| message.name() == "Write").cloned().collect();
     assert!(!status(&mut harness, Some(progress())).is_healthy());
-    writes
-        .into_iter()
-        .for_each(|(to, id, _)| harness.acknowledge(to, id, gramme_wire::peer::ReplicaStatus::DoneSynced));
+    for (to, id, _) in writes {
+        harness.acknowledge(to, id, gramme_wire::peer::ReplicaStatus::DoneSynced);
+    }
     assert!(status(&mut harness, Some(progress())).is_healthy());
 }
 
@@ -305,7 +305,9 @@ fn minority_serves_clients_only_with_quorums_of_database() {
         let mut harness = start_with_layout(layout, StoredState::default());
         harness.verify_startup();
         harness.connect();
-        lost.iter().for_each(|node| harness.step(Input::PeerDown(NodeId(*node))));
+        for node in lost.iter() {
+            harness.step(Input::PeerDown(NodeId(*node)));
+        }
         harness
     };
     let is_connected = |harness: &Harness| harness.replica.client_routes().is_connected;

@@ -686,7 +686,9 @@ fn with_hint_for_former_owner() -> (Harness, Key, HashedKey, Vec<NodeId>) {
         harness.commit_all();
     }
     harness.sent.clear();
-    (2..=8).for_each(|node| harness.step(Input::PeerUp(NodeId(node))));
+    for node in 2..=8 {
+        harness.step(Input::PeerUp(NodeId(node)));
+    }
     (harness, key, hashed_key, others)
 }
 

@@ -81,7 +81,9 @@ impl Harness {
     }
 
     fn release_reads(&mut self) {
-        self.held_reads.take().into_iter().flatten().for_each(|result| self.step(result));
+        for result in self.held_reads.take().into_iter().flatten() {
+            self.step(result);
+        }
     }
 
     /// Returns the terms of all stored rows, whichever build they belong to.
@@ -269,14 +271,18 @@ pub(crate) fn build_skips_key_that_changes_while_it_is_read() {
 pub(crate) fn build_resumes_after_crash_and_repeats_one_page() {
     const KEYS: u64 = 200;
     let mut harness = harness(3);
-    (1..=KEYS).for_each(|number| harness.store(numbered(number), document(number, "x")));
+    for number in 1..=KEYS {
+        harness.store(numbered(number), document(number, "x"));
+    }
     harness.held_reads = Some(Vec::new());
     harness.change_index(&key(), &[create("a")]);
     let mut rows_written = 0;
     let mut crashes = 0;
     while harness.scan_index().is_err() {
         harness.finish_background_work();
-        harness.held_reads.replace(Vec::new()).into_iter().flatten().for_each(|result| harness.step(result));
+        for result in harness.held_reads.replace(Vec::new()).into_iter().flatten() {
+            harness.step(result);
+        }
         harness.finish_background_work();
         rows_written += harness.replica.stats().index_rows_written;
         harness = harness.restart_with_index(harness.disk.clone());
@@ -354,7 +360,9 @@ fn queued_scans_have_their_own_limit_and_do_not_fail_gets() {
     harness.change_index(&key(), &[create("a")]);
     harness.finish_background_work();
     harness.held_reads = Some(Vec::new());
-    (0..200).for_each(|_| harness.request_rows());
+    for _ in 0..200 {
+        harness.request_rows();
+    }
     assert_eq!(harness.held_reads.as_ref().map(Vec::len), Some(128));
     assert_eq!(harness.take_rows(), Err(ReplicaStatus::Overloaded));
     harness.get(1);
@@ -473,7 +481,9 @@ fn declaration_needs_majority_and_all_earlier_indexes() {
     declare_at(&mut harness, "i");
     assert!(matches!(harness.take_response(), Response::SetProperties(Err(PropertiesError::NoMajority))));
     harness.step(Input::PeerUp(B));
-    ["i", "j"].into_iter().for_each(|name| declare_at(&mut harness, name));
+    for name in ["i", "j"] {
+        declare_at(&mut harness, name);
+    }
     assert!(matches!(harness.take_response(), Response::SetProperties(Err(PropertiesError::Busy))));
 }
 

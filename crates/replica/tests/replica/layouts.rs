@@ -115,7 +115,9 @@ fn returning_owner_keeps_own_version_in_fallback_put() {
         harness.commit_all();
     }
     // The owners are down, so this node acts as fallback.
-    to.iter().for_each(|owner| harness.step(Input::PeerDown(*owner)));
+    for owner in to.iter() {
+        harness.step(Input::PeerDown(*owner));
+    }
     harness.blocked_keys = vec![key()];
     harness.sent.clear();
     harness.put(2, ClientPut { options: PutOptions { w: Quorum::One, ..options() }, ..client_put("y") });
@@ -329,7 +331,9 @@ fn full_sync_aborts_when_partition_is_dropped() {
     }
     // The node becomes a new owner and fetches the first leaf.
     apply_change(&mut harness, PartitionChange::Start(vec![LOCAL_ID, NodeId(2), NodeId(3)]));
-    (2..=4).for_each(|node| harness.receive_heartbeat(NodeId(node), None, WALL_CLOCK_US + harness.now));
+    for node in 2..=4 {
+        harness.receive_heartbeat(NodeId(node), None, WALL_CLOCK_US + harness.now);
+    }
     let stuck = run(&mut harness, 3_000_000);
     let stuck = stuck.expect("the second leaf is in flight");
     assert!(harness.objects.contains_key(&key()), "the first leaf is stored");
@@ -389,7 +393,9 @@ fn full_sync_of_dropped_partition_does_not_affect_later_sync() {
     let run = |harness: &mut Harness| {
         let deadline = harness.now + 2 * SECOND;
         let mut syncs = Vec::new();
-        (2..=4).for_each(|node| harness.receive_heartbeat(NodeId(node), None, WALL_CLOCK_US + harness.now));
+        for node in 2..=4 {
+            harness.receive_heartbeat(NodeId(node), None, WALL_CLOCK_US + harness.now);
+        }
         while harness.now < deadline {
             harness.now = harness.timer.clamp(harness.now + 1, harness.now + SECOND / 10);
             harness.step(Input::Timer);
@@ -425,7 +431,9 @@ fn full_sync_of_dropped_partition_does_not_affect_later_sync() {
     apply_change(&mut harness, PartitionChange::Start(vec![LOCAL_ID, B, NodeId(4)]));
     let (from, id, roots) = run(&mut harness).into_iter().find(|(from, ..)| *from == C).expect("a full sync");
     // End all other syncs, including the earlier one.
-    [B, NodeId(4)].into_iter().for_each(|node| harness.step(Input::PeerDown(node)));
+    for node in [B, NodeId(4)] {
+        harness.step(Input::PeerDown(node));
+    }
 
     let repair = |harness: &mut Harness, counter| {
         let header = RequestHeader { epoch: harness.replica.layout().epoch(partition), ..harness.header() };

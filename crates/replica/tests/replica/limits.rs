@@ -175,7 +175,9 @@ fn recovery_budget_applies_per_space_shortage() {
     let mut harness = with_lost_disk(3);
     harness.step(Input::HostStatus(HostStatus { disk_free_bytes: 64, ..HostStatus::default() }));
     let mut is_stored = |actor, pressures: &[DiskPressure]| {
-        pressures.iter().for_each(|pressure| harness.step(Input::DiskPressure(*pressure)));
+        for pressure in pressures.iter() {
+            harness.step(Input::DiskPressure(*pressure));
+        }
         let dot = Dot::new(Actor(actor), 1);
         harness.repair(crate::peers::value(dot).encode().into());
         harness.live().contains(&dot)
@@ -464,9 +466,9 @@ fn writes_to_key_with_large_siblings_are_bounded_in_bytes() {
     }
     harness.repair(object.encode().into());
     harness.blocked_keys.push(key());
-    (1..=10).for_each(|request_id| {
+    for request_id in 1..=10 {
         harness.put(request_id, ClientPut { put_id: Some((9, request_id)), ..client_put("x") });
-    });
+    }
     assert!(harness.replies.is_empty(), "{:?}", harness.replies);
     harness.complete_loads();
     assert_eq!(harness.pending.len(), 3, "writes are accepted up to twice the staging limit");

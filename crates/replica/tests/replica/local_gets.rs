@@ -118,7 +118,9 @@ fn quorum_of_one_needs_no_peer() {
 pub(crate) fn later_gets_share_next_round_trip() {
     let mut harness = owner(0);
     get_with(&mut harness, Quorum::Majority);
-    (0..4).for_each(|_| get(&mut harness));
+    for _ in 0..4 {
+        get(&mut harness);
+    }
     let (first, keys) = take_request(&mut harness);
     let digest = own_digest(&mut harness);
     assert_eq!(keys, 2, "gets that arrive together share a request");
@@ -150,7 +152,9 @@ fn other_or_missing_digest_starts_quorum_read() {
 #[test]
 fn frozen_peer_is_hedged_and_avoided() {
     let mut harness = owner(0);
-    (0..2).for_each(|_| get(&mut harness));
+    for _ in 0..2 {
+        get(&mut harness);
+    }
     take_request(&mut harness);
     harness.now += 5_000;
     harness.step(Input::Timer);
@@ -164,7 +168,9 @@ fn frozen_peer_is_hedged_and_avoided() {
 #[test]
 fn frozen_peer_delays_no_get_of_large_burst() {
     let mut harness = owner(0);
-    (0..1_000).for_each(|_| get(&mut harness));
+    for _ in 0..1_000 {
+        get(&mut harness);
+    }
     for delay_us in [5_000, 50_000] {
         harness.now += delay_us;
         harness.step(Input::Timer);

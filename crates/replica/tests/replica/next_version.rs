@@ -121,7 +121,9 @@ fn old_node_does_not_store_record_with_new_property() {
 fn put_that_no_owner_supports_fails_without_timeout() {
     let mut harness = harness(4);
     let key = harness.foreign_key();
-    harness.owners_of(&key).into_iter().for_each(|owner| harness.step(Input::PeerUp(owner)));
+    for owner in harness.owners_of(&key) {
+        harness.step(Input::PeerUp(owner));
+    }
     let options = PutOptions { sloppy: Some(false), ..options() };
     harness.put(1, ClientPut { key, options, ..client_put("v") });
     while let Some((from, id)) = harness.take_forwards().pop() {

@@ -58,7 +58,9 @@ fn property_change_survives_concurrent_change() {
 #[test]
 fn concurrent_property_changes_are_bounded() {
     let mut harness = harness(3);
-    (0..1_000).for_each(|number| harness.set_max_siblings(number, &format!("b{number}"), 7));
+    for number in 0..1_000 {
+        harness.set_max_siblings(number, &format!("b{number}"), 7);
+    }
     let busy = |(_, response): &(ClientRequestId, Response)| {
         matches!(response, Response::SetProperties(Err(PropertiesError::Busy)))
     };
@@ -74,8 +76,9 @@ fn buckets_with_custom_properties_are_bounded() {
     const MAX_BUCKETS: usize = 65_536;
     let mut harness = harness(3);
     for from in (0..MAX_BUCKETS).step_by(64) {
-        (from..from + 64)
-            .for_each(|number| harness.set_max_siblings(number as u64, &format!("b{number}"), 7));
+        for number in from..from + 64 {
+            harness.set_max_siblings(number as u64, &format!("b{number}"), 7);
+        }
         harness.commit_all();
         harness.now += 1_000_000;
         harness.step(Input::Timer);

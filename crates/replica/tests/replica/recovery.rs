@@ -98,7 +98,9 @@ impl Harness {
 #[test]
 fn recovery_ends_after_exchange_with_every_other_owner() {
     let mut harness = recovering_harness();
-    [B, C].into_iter().for_each(|node| harness.receive_hint_targets(node, &[]));
+    for node in [B, C] {
+        harness.receive_hint_targets(node, &[]);
+    }
     let requests = harness.collect_roots_requests(3 * SECOND);
     assert_eq!(requests.iter().map(|(node, _)| *node).collect::<Vec<_>>(), [B, C]);
     harness.reply_roots(requests[0], Vec::new());
@@ -114,12 +116,16 @@ fn recovery_ends_after_exchange_with_every_other_owner() {
 #[test]
 fn recovery_does_not_end_with_outdated_layout() {
     let mut harness = recovering_harness();
-    [B, C].into_iter().for_each(|node| harness.receive_hint_targets(node, &[]));
+    for node in [B, C] {
+        harness.receive_hint_targets(node, &[]);
+    }
     let partition = harness.partition();
     for (from, id) in harness.collect_roots_requests(3 * SECOND) {
         let mut reply = harness.roots_reply(Vec::new(), Vec::new());
         let moved = reply.seen.iter_mut().filter(|seen| seen.partition == partition);
-        moved.for_each(|seen| seen.epoch = LayoutId::new(1, 4));
+        for seen in moved {
+            seen.epoch = LayoutId::new(1, 4);
+        }
         harness.step(Input::Message { from, id, message: PeerMessage::RootsReply(reply) });
     }
     harness.step(Input::Timer);
@@ -159,7 +165,9 @@ fn recovery_ends_only_after_hints_are_delivered() {
 #[test]
 fn exchange_with_ineligible_owner_does_not_end_recovery() {
     let mut harness = recovering_harness();
-    [B, C].into_iter().for_each(|node| harness.receive_hint_targets(node, &[]));
+    for node in [B, C] {
+        harness.receive_hint_targets(node, &[]);
+    }
     let requests = harness.collect_roots_requests(3 * SECOND);
     let partition = harness.partition();
     harness.reply_roots_with_ineligible(requests[0], Vec::new(), vec![partition]);
@@ -173,7 +181,9 @@ fn exchange_with_ineligible_owner_does_not_end_recovery() {
 fn recovery_ends_only_after_missing_rows_are_durable() {
     for is_accepted in [true, false] {
         let mut harness = recovering_harness();
-        [B, C].into_iter().for_each(|node| harness.receive_hint_targets(node, &[]));
+        for node in [B, C] {
+            harness.receive_hint_targets(node, &[]);
+        }
         let requests = harness.collect_roots_requests(3 * SECOND);
         harness.reply_roots(requests[1], Vec::new());
         let partition = harness.partition();
@@ -216,7 +226,9 @@ fn recovery_ends_only_after_missing_rows_are_durable() {
 #[test]
 fn second_data_loss_restarts_recovery() {
     let mut harness = recovering_harness();
-    [B, C].into_iter().for_each(|node| harness.receive_hint_targets(node, &[]));
+    for node in [B, C] {
+        harness.receive_hint_targets(node, &[]);
+    }
     let requests = harness.collect_roots_requests(3 * SECOND);
     harness.reply_roots(requests[0], Vec::new());
     let heartbeat = harness.sent_heartbeat(C);
@@ -277,7 +289,9 @@ fn new_owners_cannot_end_recovery_of_sole_owner() {
     let moved = harness.layout_with_move(partition, vec![LOCAL_ID, B, C]);
     harness.receive_layout(B, moved);
     harness.commit_all();
-    [B, C].into_iter().for_each(|node| harness.receive_hint_targets(node, &[]));
+    for node in [B, C] {
+        harness.receive_hint_targets(node, &[]);
+    }
     harness.collect_roots_requests(20 * SECOND);
     assert_eq!(harness.recovering_partitions(), 8);
 }
@@ -289,9 +303,13 @@ fn new_owners_cannot_end_recovery_of_sole_owner() {
 fn partition_gained_after_recovery_is_not_recovering() {
     let mut harness = harness(4);
     let others = [B, C, NodeId(4)];
-    others.into_iter().for_each(|node| harness.step(Input::PeerUp(node)));
+    for node in others {
+        harness.step(Input::PeerUp(node));
+    }
     harness.lose_owned_data();
-    others.into_iter().for_each(|node| harness.receive_hint_targets(node, &[]));
+    for node in others {
+        harness.receive_hint_targets(node, &[]);
+    }
     harness.step(Input::Client { request_id: ClientRequestId(90), request: ClientRequest::AcceptDataLoss });
     harness.collect_roots_requests(2 * SECOND);
     harness.commit_all();
@@ -313,9 +331,9 @@ fn partition_gained_after_recovery_is_not_recovering() {
 fn surviving_rows_are_writable_after_accepted_loss() {
     let mut before = harness(3);
     let keys = [key(), before.key_in_other_leaf()];
-    (1..).zip(&keys).for_each(|(number, key)| {
+    for (number, key) in (1..).zip(&keys) {
         put_row(&mut before, key, &value(Dot::new(Actor(2), number)), RequestId(number));
-    });
+    }
     let mut harness = restarted(&before, &[&keys[0]]);
     harness.step(Input::Client { request_id: ClientRequestId(90), request: ClientRequest::AcceptDataLoss });
     assert_eq!(harness.recovering_partitions(), 0);

@@ -266,7 +266,9 @@ fn after_retirement() -> (Harness, Key, SeenSet) {
 /// Returns an object with the versions `dots`, whose context also covers [`OLD`].
 fn replacing_old(dots: &[Dot]) -> Object {
     let mut object = value(OLD).filter_versions(|_| false);
-    dots.iter().for_each(|dot| object.merge(&value(*dot)));
+    for dot in dots.iter() {
+        object.merge(&value(*dot));
+    }
     object
 }
 
@@ -411,7 +413,9 @@ fn node_restored_from_snapshot_never_reuses_dots() {
     harness.sent.clear();
     harness.put(1, client_put("v"));
     let writes = harness.take_writes();
-    writes.iter().for_each(|(to, id, _)| harness.acknowledge(*to, *id, ReplicaStatus::DoneSynced));
+    for (to, id, _) in writes.iter() {
+        harness.acknowledge(*to, *id, ReplicaStatus::DoneSynced);
+    }
     harness.commit_all();
     let dot = writes[0].2.dot;
     harness.lose_data();
@@ -428,7 +432,9 @@ fn node_restored_from_snapshot_never_reuses_dots() {
     let writes = harness.take_writes();
     let again = writes[0].2.dot;
     // Reply as real owners would: they have seen the dot and no longer store it.
-    writes.iter().for_each(|(to, id, _)| harness.acknowledge(*to, *id, ReplicaStatus::Superseded));
+    for (to, id, _) in writes.iter() {
+        harness.acknowledge(*to, *id, ReplicaStatus::Superseded);
+    }
     harness.commit_all();
     let is_ok = matches!(harness.take_response(), Response::Put(Ok(_)));
     assert!(
@@ -652,7 +658,9 @@ fn seen_set_is_not_merged_if_version_arrived_from_other_peer() {
         harness.value_from(B, first);
         harness.commit_all();
         let mut seen = SeenSet::new();
-        [first, late, other].into_iter().for_each(|dot| assert!(seen.insert(dot)));
+        for dot in [first, late, other] {
+            assert!(seen.insert(dot));
+        }
         let mut requests = Vec::new();
         while requests.is_empty() {
             harness.now = harness.timer.clamp(harness.now + 1, harness.now + SECOND);

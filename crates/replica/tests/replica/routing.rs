@@ -47,7 +47,9 @@ fn ranked(order: [NodeId; 3]) -> Owner {
         |key: &Key| order.is_sorted_by_key(|node| RoutingGroup::of(key, harness.partition()).rank(*node));
     let key = keys.find(has_order).expect("a key");
     let mut owner = Owner { harness, key };
-    [B, C].into_iter().for_each(|peer| owner.receive(peer, |_| {}));
+    for peer in [B, C] {
+        owner.receive(peer, |_| {});
+    }
     owner
 }
 
@@ -280,7 +282,9 @@ fn waiting_puts_do_not_delay_handover() {
     owner.start_increment();
     owner.step(Input::Stop);
     owner.commit_all();
-    [B, C].into_iter().for_each(|peer| owner.acknowledge(peer, id, ReplicaStatus::DoneSynced));
+    for peer in [B, C] {
+        owner.acknowledge(peer, id, ReplicaStatus::DoneSynced);
+    }
     assert_eq!((owner.take_later_destination().0, owner.claim_toward(B)), (B, Claim::Nothing));
 }
 
@@ -358,7 +362,9 @@ fn starting_owner_gets_keys_back_after_running_puts_end() {
     owner.receive(B, |_| {});
     assert_eq!((owner.route_increment(), owner.claim_toward(B)), (B, Claim::Everything));
     owner.commit_all();
-    [B, C].into_iter().for_each(|peer| owner.acknowledge(peer, id, ReplicaStatus::DoneSynced));
+    for peer in [B, C] {
+        owner.acknowledge(peer, id, ReplicaStatus::DoneSynced);
+    }
     assert_eq!(owner.claim_toward(B), Claim::Share);
 }
 
@@ -401,7 +407,9 @@ fn put_that_waits_until_deadline_has_changed_nothing() {
     owner.receive(B, |state| state.claim = Claim::Everything);
     let put = ClientPut { key: owner.key.clone(), ..commands(vec![INCREMENT]) };
     owner.put(1, ClientPut { options: PutOptions { timeout_ms: 100, ..options() }, ..put });
-    (0..100).for_each(|_| owner.wait(1_000));
+    for _ in 0..100 {
+        owner.wait(1_000);
+    }
     assert!(matches!(owner.take_response(), Response::Put(Err(error)) if error == not_coordinator(B)));
 }
 
@@ -558,7 +566,9 @@ fn start_of_large_cluster_takes_few_messages_per_peer() {
 #[test]
 fn eight_witnesses_from_all_zones_decide_that_member_has_failed() {
     let mut harness = in_large_cluster();
-    (3..=40).for_each(|node| harness.step(Input::PeerUp(NodeId(node))));
+    for node in 3..=40 {
+        harness.step(Input::PeerUp(NodeId(node)));
+    }
     harness.verify_startup();
     let informed = harness.announced.iter().filter(|(_, message)| message.state.unreachable == [B]);
     assert_eq!(Vec::from_iter(informed.map(|(node, _)| node.0)), [3, 4, 5, 6, 7, 8, 9, 40]);
@@ -570,7 +580,9 @@ fn witness_responds_to_peer_that_is_not_its_own_witness() {
     let mut harness = in_large_cluster();
     let peer = NodeId(20);
     harness.connect();
-    [B, C].into_iter().for_each(|node| harness.step(Input::PeerDown(node)));
+    for node in [B, C] {
+        harness.step(Input::PeerDown(node));
+    }
     let asking = CoordinationState {
         unreachable: vec![B, NodeId(30)],
         is_asking: true,
@@ -605,7 +617,9 @@ fn starting_node_asks_serving_peer_although_eight_others_are_connected() {
     let serving = NodeId(20);
     let relaying = CoordinationState { relays: vec![(B, Phase::Serving)], ..CoordinationState::default() };
     harness.peer_states.insert(serving, relaying);
-    (3..=40).for_each(|node| harness.step(Input::PeerUp(NodeId(node))));
+    for node in 3..=40 {
+        harness.step(Input::PeerUp(NodeId(node)));
+    }
     harness.verify_startup();
     assert_eq!(harness.announced[&serving].state.phase, Phase::Starting);
 }

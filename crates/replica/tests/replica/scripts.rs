@@ -55,7 +55,9 @@ impl Harness {
     fn replicate(&mut self) -> usize {
         let writes = self.take_writes();
         self.commit_all();
-        writes.iter().for_each(|(to, id, _)| self.acknowledge(*to, *id, ReplicaStatus::DoneSynced));
+        for (to, id, _) in writes.iter() {
+            self.acknowledge(*to, *id, ReplicaStatus::DoneSynced);
+        }
         self.step(Input::Timer);
         writes.iter().filter(|(to, ..)| *to == B).count()
     }

@@ -65,7 +65,9 @@ fn stale_timeline_is_not_data_loss_after_restart() {
 #[test]
 fn timeline_known_only_to_newer_member_is_not_stale() {
     let mut before = start_harness(4, StoredState::default(), LIMITS);
-    [B, C].into_iter().for_each(|node| before.receive_heartbeat(node, None, WALL_CLOCK_US));
+    for node in [B, C] {
+        before.receive_heartbeat(node, None, WALL_CLOCK_US);
+    }
     trigger_data_loss(&mut before, WALL_CLOCK_US + 365 * DAY);
     finish_recovery(&mut before);
     let mut back = start_harness(4, before.disk.clone(), LIMITS);

@@ -79,7 +79,9 @@ fn scripts_detect_planted_bugs() {
     let Ok(only) = std::env::var("GRAMME_PLANTED") else { return };
     let selected = || SCRIPTS.iter().filter(|(bug, _)| bug.description().contains(&only));
     // A script that always fails would detect nothing.
-    selected().for_each(|(_, script)| script());
+    for (_, script) in selected() {
+        script();
+    }
     let mut missed = Vec::new();
     for &(bug, script) in selected() {
         plant(bug);
@@ -172,7 +174,9 @@ impl Owner {
     fn recovering() -> (Self, Vec<(NodeId, RequestId)>) {
         let mut owner = Self::new();
         owner.node.lose_data();
-        [B, C].into_iter().for_each(|node| owner.node.receive_hint_targets(node, &[]));
+        for node in [B, C] {
+            owner.node.receive_hint_targets(node, &[]);
+        }
         let requests = owner.node.collect_roots_requests(3 * SECOND);
         (owner, requests)
     }
@@ -204,7 +208,9 @@ impl Owner {
         const STEP_US: u64 = SECOND / 10;
         for _ in 0..micros / STEP_US {
             self.advance(STEP_US);
-            [B, C].into_iter().for_each(|peer| self.node.step(Input::PeerUp(peer)));
+            for peer in [B, C] {
+                self.node.step(Input::PeerUp(peer));
+            }
         }
     }
 
@@ -583,7 +589,9 @@ fn read_needs_both_owner_sets() {
 fn write_needs_both_owner_sets() {
     let mut owner = Owner::in_transfer();
     owner.start_increment();
-    [B, C, B].into_iter().for_each(|peer| owner.accept(peer, None));
+    for peer in [B, C, B] {
+        owner.accept(peer, None);
+    }
     owner.assert_waiting();
     owner.accept(C, None);
     assert_eq!(owner.take_number(), 1);

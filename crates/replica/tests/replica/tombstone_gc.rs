@@ -50,7 +50,9 @@ impl Harness {
         self.sent.clear();
         self.put(1, put);
         let mut writes = self.take_writes();
-        writes.iter().for_each(|(to, id, _)| self.acknowledge(*to, *id, ReplicaStatus::DoneSynced));
+        for (to, id, _) in writes.iter() {
+            self.acknowledge(*to, *id, ReplicaStatus::DoneSynced);
+        }
         self.commit_all();
         let Response::Put(Ok(stored)) = self.take_response() else { panic!("the put should succeed") };
         (writes.pop().expect("a write").2, stored.context)

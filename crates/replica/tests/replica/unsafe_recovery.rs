@@ -120,8 +120,12 @@ fn removed_node_receives_only_layout() {
 #[test]
 fn lost_votes_count_as_lost_members() {
     let mut harness = harness(3);
-    [B, C].into_iter().for_each(|node| harness.step(Input::PeerUp(node)));
-    [B, C].into_iter().for_each(|node| harness.heartbeat_from(node, default_heartbeat()));
+    for node in [B, C] {
+        harness.step(Input::PeerUp(node));
+    }
+    for node in [B, C] {
+        harness.heartbeat_from(node, default_heartbeat());
+    }
     assert_eq!(harness.unsafe_recover(&[]), Err(PlanError::MajorityAvailable));
     for node in [B, C] {
         harness.heartbeat_from(node, Heartbeat { lost_acceptor_state: true, ..default_heartbeat() });
@@ -147,7 +151,9 @@ fn lost_votes_count_as_lost_members() {
 fn node_resumes_voting_if_no_member_has_voted() {
     let mut harness = with_lost_disk(3);
     harness.commit_all();
-    [B, C].into_iter().for_each(|node| harness.step(Input::PeerUp(node)));
+    for node in [B, C] {
+        harness.step(Input::PeerUp(node));
+    }
     harness.step(Input::Client { request_id: ClientRequestId(2), request: ClientRequest::AcceptDataLoss });
     harness.commit_all();
     let votes = |harness: &mut Harness, senders: &[NodeId], has_not_voted| {
@@ -175,7 +181,9 @@ fn node_resumes_voting_if_no_member_has_voted() {
 fn unsafe_recovery_restores_previously_lost_votes() {
     let mut harness = with_lost_disk(3);
     harness.commit_all();
-    [B, C].into_iter().for_each(|node| harness.step(Input::PeerUp(node)));
+    for node in [B, C] {
+        harness.step(Input::PeerUp(node));
+    }
     harness.step(Input::Client { request_id: ClientRequestId(2), request: ClientRequest::AcceptDataLoss });
     harness.commit_all();
     for waives_lost_votes in [false, true] {

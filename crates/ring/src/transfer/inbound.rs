@@ -75,7 +75,9 @@ impl InboundTransfers {
 
     /// Resets all transfer progress after local data loss, which may include transferred data.
     pub fn on_data_loss(&mut self) {
-        self.by_partition.values_mut().for_each(|transfer| transfer.received_from.clear());
+        for transfer in self.by_partition.values_mut() {
+            transfer.received_from.clear();
+        }
     }
 
     /// Returns the partitions being transferred to this node whose data it should now copy from the old owner

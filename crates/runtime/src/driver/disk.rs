@@ -122,7 +122,9 @@ pub(super) fn hooks(commits: Arc<Commits>) -> Hooks {
                 // Set the flag before logging: if the log is on the same disk, logging may fail too.
                 commits.has_failed.store(true, Ordering::Release);
                 tracing::error!(%error, "a commit failed");
-                commits.shards.iter().for_each(|shard| shard.changed.notify_one());
+                for shard in commits.shards.iter() {
+                    shard.changed.notify_one();
+                }
             }
         }
     })
@@ -409,12 +411,14 @@ mod tests {
         let directory = tempfile::tempdir().expect("a directory");
         let commits = Arc::<Commits>::default();
         let mut disk = Disk::new(open(&directory, hooks(Arc::clone(&commits))), 0, commits, true);
-        [0, 0, 1, 0]
-            .into_iter()
-            .for_each(|shard| disk.commit(shard, change(1), ClusterVersion::FIRST, false));
+        for shard in [0, 0, 1, 0] {
+            disk.commit(shard, change(1), ClusterVersion::FIRST, false);
+        }
         disk.flush();
         assert_eq!([disk.progress(0), disk.progress(1)], [(3, 3, 1), (1, 1, 1)]);
-        (0..4).for_each(|_| disk.commit(1, change(1 << 20), ClusterVersion::FIRST, true));
+        for _ in 0..4 {
+            disk.commit(1, change(1 << 20), ClusterVersion::FIRST, true);
+        }
         assert_eq!(disk.progress(1), (5, 5, 5), "large batches are submitted separately");
     }
 

@@ -79,7 +79,9 @@ impl Worker {
                     (Protocol::Node, Role::Node(node)) => self.on_peer_frames(*node, &connection, frames),
                     _ => {
                         let peer = self.native_peer(&connection);
-                        frames.for_each(|frame| self.on_client_frame(&connection, &peer, frame, received));
+                        for frame in frames {
+                            self.on_client_frame(&connection, &peer, frame, received);
+                        }
                     }
                 }
                 self.retain_permit(permit);

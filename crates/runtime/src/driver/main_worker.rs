@@ -173,7 +173,9 @@ impl MainWorker {
         }
         if !self.targets.contains_key(&node) {
             let target = watch::Sender::new(Target::default());
-            self.connection_manager.iter_mut().for_each(|manager| manager.keep_connected(node, &target));
+            for manager in self.connection_manager.iter_mut() {
+                manager.keep_connected(node, &target);
+            }
             self.targets.insert(node, target);
         }
         if let Some(target) = self.targets.get(&node) {
@@ -275,7 +277,9 @@ impl MainWorker {
         self.worker.shared.stopping.store(true, Ordering::Release);
         self.worker.push_global_input(Input::Stop);
         endpoint.set_max_clients(0);
-        self.clients.values().for_each(send_go_away);
+        for client in self.clients.values() {
+            send_go_away(client);
+        }
     }
 
     /// Returns `true` if the handover that began at `stopped_at` has finished or timed out.
@@ -311,9 +315,13 @@ impl MainWorker {
         let members = peers.layout.members().iter().map(|member| member.id);
         let others: Vec<_> = members.filter(|id| *id != self.worker.replica.id()).collect();
         self.worker.shared.pubsub.tick(&others);
-        self.connection_manager.iter_mut().for_each(|manager| manager.renew_connections(peers));
+        for manager in self.connection_manager.iter_mut() {
+            manager.renew_connections(peers);
+        }
         let revoked = self.clients.values().filter(|client| peers.layout.is_removed(client.role_id()));
-        revoked.for_each(|client| client.close(REMOVED));
+        for client in revoked {
+            client.close(REMOVED);
+        }
         if let Some(layout) = self.worker.replica.stored_layout() {
             self.ring_file_writer.update(
                 &layout,
@@ -639,9 +647,9 @@ impl MainWorker {
             }
             Some(PeerEvent::Replaced(node)) => {
                 tracing::info!(peer = %node, "reconnected");
-                [Input::PeerDown(node), Input::PeerUp(node)]
-                    .into_iter()
-                    .for_each(|input| self.worker.push_global_input(input));
+                for input in [Input::PeerDown(node), Input::PeerUp(node)] {
+                    self.worker.push_global_input(input);
+                }
             }
             Some(PeerEvent::Down(node)) => {
                 self.set_connected(node, false);
@@ -664,9 +672,9 @@ impl MainWorker {
         tracing::error!(peer = %node, description);
         self.worker.shared.record_identity_conflict(format!("{node}: {description}"));
         if *is_replaced {
-            [Input::PeerDown(*node), Input::PeerUp(*node)]
-                .into_iter()
-                .for_each(|input| self.worker.push_global_input(input));
+            for input in [Input::PeerDown(*node), Input::PeerUp(*node)] {
+                self.worker.push_global_input(input);
+            }
         }
         let duplicate_identity = PeerMessage::DuplicateIdentity(DuplicateIdentity { process: *rejected });
         self.worker.send(*node, 0, 0, &duplicate_identity);

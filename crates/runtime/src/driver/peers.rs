@@ -286,7 +286,9 @@ impl Peer {
     }
 
     fn close_draining(&mut self) {
-        self.draining.drain(..).for_each(|(connection, _)| connection.close("redundant connection"));
+        for (connection, _) in self.draining.drain(..) {
+            connection.close("redundant connection");
+        }
     }
 
     /// Decides whether to keep the active or the duplicate connection to `node`.

@@ -494,7 +494,9 @@ mod tests {
             };
             queue.try_iter().map(run).collect::<Vec<_>>()
         };
-        (0..1_000).for_each(|_| handle.sizer.record(Duration::ZERO));
+        for _ in 0..1_000 {
+            handle.sizer.record(Duration::ZERO);
+        }
         assert!(batch_sizes(0).is_empty());
         assert_eq!(batch_sizes(40), [MAX_BATCH_READS, MAX_BATCH_READS, 8]);
         handle.sizer.record(SLOW_READ);

@@ -479,7 +479,9 @@ pub(super) async fn drive(
         renewals: BTreeMap::new(),
         peer_count: Arc::default(),
     };
-    main_worker.targets.iter().for_each(|(peer, target)| manager.keep_connected(*peer, target));
+    for (peer, target) in main_worker.targets.iter() {
+        manager.keep_connected(*peer, target);
+    }
     main_worker.connection_manager = Some(manager);
     run(main_worker, endpoint, Sources::new(connection_events, inbox), stopped).await
 }

@@ -82,7 +82,9 @@ impl Cluster {
         let net = SimNetwork::new(seed, Conditions::default());
         let directory = directory.to_owned();
         let mut cluster = Self { directory, net, started_at: Instant::now(), nodes: BTreeMap::new() };
-        (1..=3).for_each(|node| cluster.start_node(node));
+        for node in 1..=3 {
+            cluster.start_node(node);
+        }
         cluster.wait_until_ready().await;
         cluster
     }
@@ -496,7 +498,9 @@ async fn native_reads_wait_until_client_receives_replies() {
     let (_other_endpoint, _other, mut other_events) = send_reads(&cluster, 99, 0..20).await;
     assert_eq!(receive_reads(&mut other_events).await, Vec::from_iter(0..20));
     // The last reads have not started, so they can be canceled.
-    (390..400).for_each(|id| slow.send(Frame::control(Kind::Cancel, id)).expect("an open connection"));
+    for id in 390..400 {
+        slow.send(Frame::control(Kind::Cancel, id)).expect("an open connection");
+    }
     sleep(SECOND).await;
     assert_eq!(receive_reads(&mut slow_events).await, Vec::from_iter(0..390));
     assert_eq!(cluster.nodes[&1].handle.shared.rejections.count(Rejection::Memory), 0);

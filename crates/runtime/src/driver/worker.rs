@@ -271,8 +271,12 @@ impl Worker {
             }
         }
         self.shared.refresh(&mut self.snapshot_version, &mut self.peer_snapshot);
-        events.drain(..).for_each(|event| self.on_connection_event(event));
-        messages.drain(..).for_each(|messages| self.dispatch(self.index, messages));
+        for event in events.drain(..) {
+            self.on_connection_event(event);
+        }
+        for messages in messages.drain(..) {
+            self.dispatch(self.index, messages);
+        }
         let now = Instant::now();
         let should_defer = self.pause_detector.tick(now, self.shared.is_ready());
         if self.index == 0 && !should_defer {
@@ -299,7 +303,9 @@ impl Worker {
         match message {
             WorkerMessage::Input(input) if shard == self.index => self.inputs.push_back(input),
             WorkerMessage::Batch(batch) => {
-                batch.into_iter().for_each(|message| self.dispatch(shard, message));
+                for message in batch {
+                    self.dispatch(shard, message);
+                }
             }
             WorkerMessage::ResumeReads(connection) => self.resume_reads(connection),
             message => self.outboxes[shard].push(message),
@@ -312,7 +318,9 @@ impl Worker {
         if self.outboxes.len() > 1 {
             let permit = Arc::new(permit);
             let waiting = self.outboxes.iter_mut().filter(|batch| !batch.is_empty());
-            waiting.for_each(|batch| batch.push(WorkerMessage::Permit(Arc::clone(&permit))));
+            for batch in waiting {
+                batch.push(WorkerMessage::Permit(Arc::clone(&permit)));
+            }
             if !self.control_events.is_empty() {
                 self.control_events.push_back(ControlEvent::Permit(permit));
             }

@@ -201,9 +201,9 @@ mod tests {
         let replica =
             Stats { clock_skew_us: 7_500_000, gets_by_siblings: [0, 9, 0, 0, 2], ..Stats::default() };
         let connections = ConnectionCounts::default();
-        [Interface::Redis, Interface::Redis, Interface::Native]
-            .into_iter()
-            .for_each(|interface| connections.record_open(interface));
+        for interface in [Interface::Redis, Interface::Redis, Interface::Native] {
+            connections.record_open(interface);
+        }
         let process = ProcessStats {
             build_info: [1],
             open_connections: connections.snapshot(),

@@ -140,7 +140,9 @@ impl ShardIndexes {
         let is_kept = |(number, _): &(u64, IndexSize)| builds.iter().any(|build| build.number == *number);
         for Slice { record, .. } in self.slices.values_mut() {
             record.finished.retain(is_kept);
-            record.pass.iter_mut().for_each(|pass| pass.builds.retain(is_kept));
+            for pass in record.pass.iter_mut() {
+                pass.builds.retain(is_kept);
+            }
         }
     }
 
@@ -220,7 +222,9 @@ impl ShardIndexes {
             let old = size_of(&old);
             let new = size_of(&new);
             if old != new {
-                slice.record.sizes_covering(build.number, hashed_key).for_each(|size| size.adjust(new, old));
+                for size in slice.record.sizes_covering(build.number, hashed_key) {
+                    size.adjust(new, old);
+                }
                 slice.is_changed = true;
             }
         }
@@ -320,10 +324,9 @@ impl ShardContext<'_> {
         let indexes = &mut self.store.indexes;
         if cx.now.monotonic >= indexes.next_check_at {
             indexes.next_check_at = cx.now.monotonic + cx.config.scrub_interval_us;
-            indexes
-                .slices
-                .values_mut()
-                .for_each(|slice| slice.is_check_due = !slice.record.finished.is_empty());
+            for slice in indexes.slices.values_mut() {
+                slice.is_check_due = !slice.record.finished.is_empty();
+            }
             indexes.start_cleanup(cx);
         }
         indexes.publish_sizes(cx);

@@ -220,7 +220,9 @@ impl ShardIndexes {
             for (build, derived) in self.rows_of(&pass, &hashed_key.key, stored)? {
                 let size = size_of(&derived);
                 let measured = pass.builds.iter_mut().filter(|(number, _)| *number == build);
-                measured.for_each(|(_, total)| total.adjust(size, IndexSize::default()));
+                for (_, total) in measured {
+                    total.adjust(size, IndexSize::default());
+                }
                 row_bytes += size.bytes + size.rows * ROW_COST_BYTES;
                 rows.extend(
                     derived.rows.into_iter().filter(|_| !is_changed).map(|row| IndexRow { build, row }),

@@ -73,7 +73,9 @@ impl<T> Default for ByPartition<T> {
 impl<T> FromIterator<(PartitionId, T)> for ByPartition<T> {
     fn from_iter<I: IntoIterator<Item = (PartitionId, T)>>(entries: I) -> Self {
         let mut all = Self::default();
-        entries.into_iter().for_each(|(id, value)| all.insert(id, value));
+        for (id, value) in entries {
+            all.insert(id, value);
+        }
         all
     }
 }

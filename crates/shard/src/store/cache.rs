@@ -340,7 +340,9 @@ impl ObjectCache {
     pub(super) fn evict(&mut self, max_bytes: u64) {
         let max_bytes = max_bytes.max(self.bytes().saturating_sub(MAX_SHRINK_BYTES));
         let mut unsettled = std::mem::take(&mut self.unsettled);
-        unsettled.drain(..).for_each(|hashed_key| self.settle(&hashed_key, max_bytes));
+        for hashed_key in unsettled.drain(..) {
+            self.settle(&hashed_key, max_bytes);
+        }
         self.unsettled = unsettled;
         while self.attached.len() > MAX_ATTACHED_ENTRIES
             && let Some(hashed_key) = self.attached.pop_front()
@@ -510,7 +512,9 @@ mod tests {
     /// Returns a cache whose working set has the keys below `count`.
     fn filled(count: u64) -> ObjectCache {
         let mut cache = ObjectCache::new(1);
-        (0..count).for_each(|number| cache.insert(&hashed_key(number), cached(1_000), true));
+        for number in 0..count {
+            cache.insert(&hashed_key(number), cached(1_000), true);
+        }
         cache.evict(room_for(count));
         cache
     }
@@ -538,11 +542,11 @@ mod tests {
         let [Some(Some(load)), Some(None), Some(None)] = loads[..] else {
             panic!("expected one load: {loads:?}")
         };
-        (3..5).for_each(|put| {
+        for put in 3..5 {
             assert!(
                 cache.get_or_queue(Instant(0), &hashed_key(2), KeyOp::Coordinate(RequestId(put))).is_err()
             );
-        });
+        }
         assert_eq!(cache.queued(), 5);
         let (_, _, _, others) = cache.finish_load(load).expect("the load");
         assert_eq!((others.len(), cache.queued()), (2, 2));
@@ -662,13 +666,17 @@ mod tests {
             cache.evict(room_for(10));
         }
         assert_eq!(entry_count(&cache), 10);
-        (0..10).for_each(|number| use_key(&mut cache, number));
+        for number in 0..10 {
+            use_key(&mut cache, number);
+        }
     }
 
     #[test]
     fn eviction_skips_bounded_number_of_used_entries() {
         let mut cache = filled(1_000);
-        (0..1_000).for_each(|number| use_key(&mut cache, number));
+        for number in 0..1_000 {
+            use_key(&mut cache, number);
+        }
         cache.evict(room_for(999));
         assert_eq!((entry_count(&cache), cache.next_turn), (999, 1_000 + MAX_SKIPPED_ENTRIES as u64));
     }
@@ -679,14 +687,16 @@ mod tests {
         assert!(cache.entries.tables.iter().all(|table| table.len() < 100));
         cache.evict(0);
         assert!(cache.bytes() + MAX_SHRINK_BYTES + room_for(1) > room_for(20 * TABLES as u64), "a long step");
-        (0..2).for_each(|_| cache.evict(0));
+        for _ in 0..2 {
+            cache.evict(0);
+        }
         assert!(cache.entries.tables.iter().all(|table| table.capacity() <= 16));
     }
 
     fn use_other_keys(cache: &mut ObjectCache) {
-        (2..)
-            .take(MAX_ATTACHED_ENTRIES)
-            .for_each(|number| cache.insert(&hashed_key(number), cached(10), true));
+        for number in (2..).take(MAX_ATTACHED_ENTRIES) {
+            cache.insert(&hashed_key(number), cached(10), true);
+        }
         cache.evict(u64::MAX);
     }
 

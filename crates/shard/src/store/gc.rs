@@ -76,7 +76,9 @@ impl TombstoneGc {
     /// Their garbage is unknown until the partitions are scanned.
     pub(super) fn new(partitions: impl Iterator<Item = (PartitionId, Vec<NodeId>)>) -> Self {
         let mut gc = Self::default();
-        partitions.for_each(|(id, others)| gc.set_other_owners(id, Some(others)));
+        for (id, others) in partitions {
+            gc.set_other_owners(id, Some(others));
+        }
         gc
     }
 

@@ -379,7 +379,9 @@ mod tests {
         let mut schedule = GcSchedule::default();
         schedule.schedule(7, 1_000, 100 * ROWS_PER_WRITE, 1);
         assert!(!schedule.is_due(99 * DELAY_PER_DEBT_MS) && schedule.is_due(100 * DELAY_PER_DEBT_MS));
-        (0..99).for_each(|_| schedule.schedule(7, 5_000, 100 * ROWS_PER_WRITE, 1));
+        for _ in 0..99 {
+            schedule.schedule(7, 5_000, 100 * ROWS_PER_WRITE, 1);
+        }
         assert!(schedule.is_due(1_000));
     }
 
@@ -402,7 +404,9 @@ mod tests {
     #[test]
     fn sweep_skips_large_leaves_that_are_not_due() {
         let mut schedule = GcSchedule::default();
-        [1, 20, 40].into_iter().for_each(|leaf| schedule.force(leaf));
+        for leaf in [1, 20, 40] {
+            schedule.force(leaf);
+        }
         let cost = |leaf| if leaf == 30 { 1_000 } else { 1 };
         assert_eq!(schedule.take_due(0, 0, cost), Some((1, 20)));
         assert_eq!(schedule.take_due(21, 0, cost), Some((40, 40)));

@@ -299,11 +299,15 @@ impl ShardStore {
         match result.and_then(|stored| decode_cached(stored.unwrap_or_default())) {
             Ok(cached) => {
                 self.cache.insert(&hashed_key, cached, is_foreground);
-                operations.for_each(|operation| self.execute(cx, &hashed_key, operation));
+                for operation in operations {
+                    self.execute(cx, &hashed_key, operation);
+                }
             }
             Err(LoadFailed) => {
                 cx.stats.storage_read_errors += 1;
-                operations.for_each(|operation| self.fail(cx, &hashed_key, operation));
+                for operation in operations {
+                    self.fail(cx, &hashed_key, operation);
+                }
             }
         }
     }

@@ -110,7 +110,9 @@ impl ShardStore {
         changed: &[PartitionId],
     ) -> Vec<BatchOp> {
         let local_id = cx.local_id();
-        changed.iter().for_each(|partition| self.hints.remove_actor(*partition));
+        for partition in changed.iter() {
+            self.hints.remove_actor(*partition);
+        }
         let mut rows = self.split(cx, layout);
         let shard_range = cx.shard_range;
         for partition in layout.partitions().filter(|partition| is_within(*partition, shard_range)) {

@@ -18,9 +18,13 @@ pub(super) fn check(index: &CausalIndex<'_>, violations: &mut Vec<Violation>) ->
             continue;
         }
         let newest = acked_before(index, key, &index.history.reads);
-        newest.for_each(|(read, newest)| check_read(index, read, &newest, violations, &mut staleness));
+        for (read, newest) in newest {
+            check_read(index, read, &newest, violations, &mut staleness);
+        }
         let newest = acked_before(index, key, &index.history.views);
-        newest.for_each(|(view, newest)| check_view(index, view, &newest, violations));
+        for (view, newest) in newest {
+            check_view(index, view, &newest, violations);
+        }
     }
     staleness
 }

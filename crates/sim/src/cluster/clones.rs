@@ -91,7 +91,9 @@ impl Cluster {
         for other in &clone_peers {
             self.block_between(node, *other);
         }
-        original_peers.iter().for_each(|other| self.block_between(clone, *other));
+        for other in original_peers.iter() {
+            self.block_between(clone, *other);
+        }
         // Each process votes without knowing the votes of the other, like a node after an undetected rollback.
         self.strict.begin_exemption(self.now);
         self.strict.on_rollback();

@@ -47,7 +47,9 @@ const FINAL_READ_PASSES: usize = 2;
 impl Cluster {
     /// Starts all nodes and sets the bucket properties, before faults are injected.
     pub(crate) fn bootstrap(&mut self) {
-        (0..self.members()).for_each(|node| self.start(node));
+        for node in 0..self.members() {
+            self.start(node);
+        }
         self.run_until(self.now + 500_000);
         self.admit_all();
         for (kind, durability) in [
@@ -242,7 +244,9 @@ impl Cluster {
     /// Heals all simulated faults that can be healed, waits for in-flight requests, and runs the end-of-run
     /// checks, including replica convergence.
     pub(super) fn heal_all(&mut self) {
-        self.clients.iter_mut().for_each(|client| client.required_ops.clear());
+        for client in self.clients.iter_mut() {
+            client.required_ops.clear();
+        }
         // Allow only one data loss per run, because a write stored on two owners is legitimately lost with
         // both.
         let is_lossless = !self.settings.faults.iter().any(Fault::is_destructive);

@@ -280,7 +280,9 @@ impl Cluster {
     /// Occasionally advances the writes and the query, and creates or drops the index.
     pub(super) fn maybe_use_index(&mut self) {
         let Some(&node) = self.live_nodes().choose(&mut self.indexes.rng) else { return };
-        (0..self.indexes.keys.len()).for_each(|number| self.advance_indexed_key(number));
+        for number in 0..self.indexes.keys.len() {
+            self.advance_indexed_key(number);
+        }
         self.advance_index_query();
         let index = self.index_at(node);
         match (self.indexes.rng.random_range(0..1_024), index) {
@@ -566,6 +568,8 @@ impl Cluster {
 
     /// Checks that no index rows are left of deleted keys, dropped partitions and ended builds.
     pub(super) fn compare_index_rows(&mut self) {
-        self.live_nodes().into_iter().for_each(|node| self.assert_index_rows(node));
+        for node in self.live_nodes() {
+            self.assert_index_rows(node);
+        }
     }
 }

@@ -353,7 +353,9 @@ impl Cluster {
     }
 
     fn outcome(mut self) -> Outcome {
-        (0..self.members()).for_each(|node| self.accumulate_stats(node));
+        for node in 0..self.members() {
+            self.accumulate_stats(node);
+        }
         self.recovery.upgrades.runs = self.settings.has_mixed_versions.into();
         self.recovery.layouts = self.layouts.len().saturating_sub(1) as u64;
         let counts: Vec<u8> = self.layouts.values().map(Layout::replication_factor).collect();

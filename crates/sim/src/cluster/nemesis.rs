@@ -83,7 +83,9 @@ impl Cluster {
             Fault::PowerLoss if is_running => self.lose_power(node, Fault::PowerLoss),
             Fault::ClusterPowerLoss => {
                 self.counts.record(fault);
-                (0..self.members()).for_each(|node| self.lose_power(node, fault));
+                for node in 0..self.members() {
+                    self.lose_power(node, fault);
+                }
             }
             Fault::Disconnect if self.members() > 1 => self.disconnect(node),
             Fault::OneWayPartition if self.members() > 1 => self.partition_one_way(node, duration),

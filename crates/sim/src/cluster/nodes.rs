@@ -321,11 +321,9 @@ impl Cluster {
             self.recovery.recoveries += 1;
             let is_lost = |loss: &DataLoss| loss.node == node && loss.synced;
             let lost = |loss: &&mut DataLoss| is_lost(loss) && loss.repaired_at.is_none();
-            self.history
-                .data_losses
-                .iter_mut()
-                .filter(lost)
-                .for_each(|loss| loss.repaired_at = Some(self.now));
+            for loss in self.history.data_losses.iter_mut().filter(lost) {
+                loss.repaired_at = Some(self.now);
+            }
         }
         if is_recovering && !self.nodes[node].is_recovering {
             self.probe(node);

@@ -60,7 +60,9 @@ impl Cluster {
         if !self.wait_until_healthy() {
             return;
         }
-        nodes.iter().for_each(|node| self.nodes[*node].disk.take_snapshot());
+        for node in nodes.iter() {
+            self.nodes[*node].disk.take_snapshot();
+        }
         let first = nodes.iter().map(|node| (*node, None));
         let then = nodes
             .iter()
@@ -85,7 +87,9 @@ impl Cluster {
                 )));
             }
         }
-        self.clients.iter_mut().for_each(|client| client.required_ops.clear());
+        for client in self.clients.iter_mut() {
+            client.required_ops.clear();
+        }
     }
 
     /// Kills a node and restarts it shortly after. If `restart_disk` is `None`, the node usually gets an
@@ -186,7 +190,9 @@ impl Cluster {
         } else {
             return;
         };
-        commands.into_iter().for_each(|command| self.send_and_ignore(node, ClientRequest::Plan(command)));
+        for command in commands {
+            self.send_and_ignore(node, ClientRequest::Plan(command));
+        }
     }
 
     /// Tells the node with the most keys among those excluded from quorums to accept its data loss, if more

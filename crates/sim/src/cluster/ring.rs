@@ -218,7 +218,9 @@ impl Cluster {
         }
         if self.nodes[..self.members()].iter().all(|node| node.is_removed || node.layout_id == layout_id) {
             let transfers = self.history.keys.iter_mut().flat_map(|key| &mut key.transfers);
-            transfers.for_each(|(_, end)| *end = self.now.min(*end));
+            for (_, end) in transfers {
+                *end = self.now.min(*end);
+            }
         }
         self.record_replica_count();
         self.record_possible_reads();

@@ -181,7 +181,9 @@ impl Cluster {
     /// Installs the new release on all nodes, in a run with mixed versions.
     pub(super) fn upgrade_all_nodes(&mut self) {
         if self.settings.has_mixed_versions {
-            (0..self.members()).for_each(|node| self.install(node, NEW));
+            for node in 0..self.members() {
+                self.install(node, NEW);
+            }
         }
     }
 

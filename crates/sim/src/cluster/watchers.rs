@@ -251,7 +251,9 @@ impl Cluster {
         }
         let before = self.read_watched();
         self.assert_watched(&before, MAX_DELAY_US);
-        (0..self.watchers.all.len()).for_each(|index| self.cancel_watcher(index));
+        for index in 0..self.watchers.all.len() {
+            self.cancel_watcher(index);
+        }
         self.watchers.all.clear();
     }
 
@@ -268,12 +270,16 @@ impl Cluster {
         let mut keys = [DEFAULT_TYPE, LWW_TYPE, REDIS_TYPE, STRICT_TYPE, GROUPED_TYPE]
             .map(|bucket_type| key(bucket_type, "1"))
             .to_vec();
-        keys.iter().for_each(|key| cluster.add_watcher(key.clone(), None));
+        for key in keys.iter() {
+            cluster.add_watcher(key.clone(), None);
+        }
         cluster
             .add_watcher(key(GROUPED_TYPE, ""), Some(KeyRange { after: None, is_reversed: false, limit: 2 }));
         keys.extend(["0", "2"].map(|name| key(GROUPED_TYPE, name)));
         for _ in 0..4 {
-            (0..20).for_each(|_| cluster.write_watched(&keys));
+            for _ in 0..20 {
+                cluster.write_watched(&keys);
+            }
             cluster.assert_watched(&[], MAX_HEALTHY_DELAY_US);
         }
         self.trace.update(cluster.trace.finalize().as_bytes());

@@ -76,7 +76,9 @@ pub fn leaves_of(opened: &OpenedStore) -> Leaves {
 
 fn total(leaves: &Leaves, partition: PartitionId) -> Leaf {
     let mut total = Leaf::default();
-    leaves.iter().filter(|((id, _), _)| *id == partition).for_each(|(_, leaf)| total.add(*leaf));
+    for (_, leaf) in leaves.iter().filter(|((id, _), _)| *id == partition) {
+        total.add(*leaf);
+    }
     total
 }
 

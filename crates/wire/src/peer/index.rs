@@ -80,7 +80,9 @@ impl IndexSize {
 impl std::iter::Sum for IndexSize {
     fn sum<I: Iterator<Item = Self>>(parts: I) -> Self {
         let mut total = Self::default();
-        parts.for_each(|part| total.adjust(part, Self::default()));
+        for part in parts {
+            total.adjust(part, Self::default());
+        }
         total
     }
 }

@@ -219,7 +219,9 @@ mod tests {
             removed: vec!["e".to_owned()],
         };
         let mut names = NodeNames::default();
-        ["a", "b", "c", "d"].into_iter().zip(names_of_nodes).for_each(|(id, name)| names.add(id, name));
+        for (id, name) in ["a", "b", "c", "d"].into_iter().zip(names_of_nodes) {
+            names.add(id, name);
+        }
         let removed_names = BTreeSet::from(["old".to_owned()]);
         Ok(serde_json::to_value(LayoutFile::parse(text)?.difference(&ring, &names, &removed_names)?)?)
     }

@@ -64,10 +64,9 @@ pub(super) struct Totals {
 
 impl Totals {
     fn add(&mut self, other: Self) {
-        other
-            .outcomes
-            .into_iter()
-            .for_each(|(outcome, keys)| *self.outcomes.entry(outcome).or_default() += keys);
+        for (outcome, keys) in other.outcomes {
+            *self.outcomes.entry(outcome).or_default() += keys;
+        }
         self.rejected += other.rejected;
         self.unreadable += other.unreadable;
         self.hidden += other.hidden;
@@ -182,9 +181,9 @@ impl Target {
         let response = successful(with_retries(&self.client, PATIENCE, &request)?)?;
         let RestoreResponse { keys, rejected } = parse_json(&response.body)?;
         batch.totals.add(Totals { outcomes: keys, rejected: rejected.len() as u64, ..Totals::default() });
-        rejected
-            .iter()
-            .for_each(|RejectedKey { key, reason }| print_stderr(&format!("gramme: {key}: {reason}")));
+        for RejectedKey { key, reason } in rejected.iter() {
+            print_stderr(&format!("gramme: {key}: {reason}"));
+        }
         Ok(())
     }
 }

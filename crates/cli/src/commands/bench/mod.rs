@@ -161,7 +161,9 @@ impl RequestStats {
     fn merge(&mut self, other: Self) -> anyhow::Result<()> {
         self.latencies.add(other.latencies)?;
         self.by_second.resize(self.by_second.len().max(other.by_second.len()), 0);
-        self.by_second.iter_mut().zip(other.by_second).for_each(|(all, more)| *all += more);
+        for (all, more) in self.by_second.iter_mut().zip(other.by_second) {
+            *all += more;
+        }
         self.errors.merge(other.errors);
         self.unsent += other.unsent;
         Ok(())

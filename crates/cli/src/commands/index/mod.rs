@@ -152,7 +152,9 @@ fn list(client: &HttpClient, args: &ListIndexesArgs) -> anyhow::Result<()> {
         Ok(())
     } else {
         write_stdout(render(&response.indexes).as_bytes())?;
-        response.indexes.iter().for_each(|index| warn_about_skipped_keys(client, index));
+        for index in response.indexes.iter() {
+            warn_about_skipped_keys(client, index);
+        }
         Ok(())
     }
 }
