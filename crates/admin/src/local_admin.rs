@@ -8,7 +8,6 @@
 //! once.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use gramme_api::hash_secret;
@@ -16,6 +15,7 @@ use gramme_config::certificates::read_file;
 use gramme_config::config::Config;
 use hyper::http::header;
 use hyper::http::request::Parts;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 /// How long a nonce issued by the node is valid for signing a request.
@@ -113,7 +113,7 @@ impl LocalAdminAuth {
         if run_id != self.run_id || is_late || !constant_time_eq(mac, &expected) {
             return None;
         }
-        let mut used_nonces = self.used_nonces.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut used_nonces = self.used_nonces.lock();
         used_nonces.retain(|_, since| since.elapsed() <= 2 * NONCE_TTL);
         used_nonces.insert(nonce.to_owned(), Instant::now()).is_none().then(|| body.to_owned())
     }

@@ -5,8 +5,10 @@
 //! only a quarter is left, and keeps that quarter for clients that hold little.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::task::{Poll, Waker};
+
+use parking_lot::{Mutex, MutexGuard};
 
 /// A pool of a shared resource that limits each client to a fair share when the resource is scarce.
 ///
@@ -174,7 +176,7 @@ impl<H: Ord + Clone> FairPool<H> {
     }
 
     fn usage(&self) -> MutexGuard<'_, Usage<H>> {
-        self.usage.lock().unwrap_or_else(PoisonError::into_inner)
+        self.usage.lock()
     }
 }
 

@@ -80,9 +80,13 @@ impl Baseline {
 /// use gramme_admission::{ThrottleConfig, AdaptiveThrottle};
 /// let mut throttle = AdaptiveThrottle::new(ThrottleConfig { min_rate: 10, max_rate: 800, target_p99: 1_000 });
 /// assert_eq!(throttle.rate(), 800);
-/// (0..100).for_each(|_| throttle.record_latency(5_000));
+/// for _ in 0..100 {
+///     throttle.record_latency(5_000);
+/// }
 /// assert_eq!(throttle.update_rate(0), 400);
-/// (0..100).for_each(|_| throttle.record_latency(100));
+/// for _ in 0..100 {
+///     throttle.record_latency(100);
+/// }
 /// assert_eq!(throttle.update_rate(0), 500);
 /// assert_eq!(throttle.update_rate(0), 800, "the node is idle");
 /// ```

@@ -4,8 +4,8 @@
 //! the command line, so that the binary has one HTTP client, and needs no root certificates from the operating system.
 
 use std::env;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use gramme_config::exit::{USAGE, exit_error};
@@ -18,6 +18,7 @@ use object_store::path::Path;
 use object_store::{
     ClientConfigKey, ClientOptions, ObjectStore, ObjectStoreExt, PutPayload, PutResult, RetryConfig,
 };
+use parking_lot::Mutex;
 use ureq::http::{Request, Response, StatusCode};
 use ureq::tls::{PemItem, RootCerts, TlsConfig};
 
@@ -88,7 +89,7 @@ struct ServiceState {
 
 impl ServiceState {
     fn warn_about_retry(&self, target: &str, error: &HttpError) {
-        let mut last_warning = self.last_warning.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last_warning = self.last_warning.lock();
         if last_warning.is_none_or(|time| time.elapsed() >= WARNING_INTERVAL) {
             *last_warning = Some(Instant::now());
             warn(&format!("{target}: {error}; retrying"));

@@ -17,12 +17,13 @@ use std::io::{self, IsTerminal, Write};
 use std::os::fd::AsFd;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use gramme_admin::sanitize::sanitize;
 use gramme_config::config::{AUDIT_TARGET, LogFormat};
 use gramme_config::log_names;
+use parking_lot::Mutex;
 use tracing::callsite::Identifier;
 use tracing::field::{Field, Visit};
 use tracing::{Event, Level, Metadata, Subscriber};
@@ -174,7 +175,7 @@ impl<S: Subscriber> Layer<S> for RateLimiter {
         }
         let limit = if is_audit { MAX_AUDIT_LINES_PER_CALLSITE } else { MAX_LINES_PER_CALLSITE };
         let suppressed = {
-            let mut callsites = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut callsites = self.0.lock();
             let now = Instant::now();
             let state =
                 callsites.entry(metadata.callsite()).or_insert(CallsiteState { since: now, count: 0 });
@@ -230,7 +231,7 @@ mod tests {
         struct SharedBuffer(Arc<Mutex<Vec<u8>>>);
         impl Write for SharedBuffer {
             fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-                self.0.lock().expect("no panic").write(bytes)
+                self.0.lock().write(bytes)
             }
             fn flush(&mut self) -> io::Result<()> {
                 Ok(())
@@ -245,7 +246,7 @@ mod tests {
                 tracing::info!(target: AUDIT_TARGET, number, "allowed");
             }
         });
-        let written = String::from_utf8(written.lock().expect("no panic").clone()).expect("text");
+        let written = String::from_utf8(written.lock().clone()).expect("text");
         let count = |text: &str| written.lines().filter(|line| line.contains(text)).count() as u64;
         assert_eq!((count("refused"), count("allowed")), (MAX_LINES_PER_CALLSITE, 2_000));
     }

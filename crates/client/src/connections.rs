@@ -1,12 +1,13 @@
 //! The pool of connections to the nodes, which are opened on demand.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use gramme_ring::NodeId;
 use gramme_router::MAX_ATTEMPTS;
 use gramme_transport::Credentials;
 use gramme_transport::raw::{Client, Connector, RpcClient};
+use parking_lot::Mutex;
 
 #[derive(Debug)]
 pub(crate) struct Connections {
@@ -21,7 +22,7 @@ impl Connections {
 
     /// Updates the addresses that the client's connection pool uses to reach each listed node.
     pub(crate) fn set_addresses(&self, addresses: &[(NodeId, Vec<String>)]) {
-        let mut nodes = self.nodes.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut nodes = self.nodes.lock();
         for (id, texts) in addresses {
             let new = || Client::new(&self.connector, Some(*id), Vec::new());
             nodes.entry(*id).or_insert_with(new).set_addresses(texts.clone());
@@ -35,7 +36,7 @@ impl Connections {
 
     /// Returns an RPC client for node `id`, connecting first if necessary.
     pub(crate) async fn rpc_client(&self, id: NodeId) -> Result<RpcClient, String> {
-        let node = self.nodes.lock().unwrap_or_else(PoisonError::into_inner).get(&id).cloned();
+        let node = self.nodes.lock().get(&id).cloned();
         let node = node.ok_or_else(|| format!("{id} has no address"))?;
         node.rpc().await.map_err(|error| format!("{id}: {error}"))
     }
@@ -43,7 +44,7 @@ impl Connections {
     /// Moves disconnected nodes to the end of `order`, because dialing a dead node takes longer than a
     /// request timeout.
     pub(crate) fn order_disconnected_last(&self, mut order: Vec<NodeId>) -> Vec<NodeId> {
-        let nodes = self.nodes.lock().unwrap_or_else(PoisonError::into_inner);
+        let nodes = self.nodes.lock();
         let mut usable = 0;
         let is_disconnected = |node: &mut NodeId| {
             let is_disconnected =

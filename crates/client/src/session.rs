@@ -5,10 +5,11 @@
 //! result that covers them.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use gramme_object::Key;
+use parking_lot::Mutex;
 
 /// The maximum number of causal contexts that a session sends with one read. If a key has more, additional
 /// reads merge them first.
@@ -63,8 +64,7 @@ impl Session {
     }
 
     fn with_lock<T>(&self, f: impl FnOnce(&mut BTreeMap<Key, Vec<Bytes>>) -> T) -> T {
-        // After a panic, the map may lack some contexts, but it is still valid.
-        f(&mut self.contexts_by_key.lock().unwrap_or_else(PoisonError::into_inner))
+        f(&mut self.contexts_by_key.lock())
     }
 }
 

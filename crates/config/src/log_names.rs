@@ -4,9 +4,9 @@
 //! that logs, the log's writer appends the names of the IDs that occur in a line. The table is global, like the log.
 
 use std::collections::BTreeMap;
-use std::sync::{PoisonError, RwLock};
 
 use gramme_ring::NodeId;
+use parking_lot::RwLock;
 
 /// The name of each node, by its formatted ID.
 static NAMES: RwLock<BTreeMap<String, String>> = RwLock::new(BTreeMap::new());
@@ -18,7 +18,7 @@ pub fn record(node: NodeId, name: &str) {
     if name.is_empty() {
         return;
     }
-    let old = NAMES.write().unwrap_or_else(PoisonError::into_inner).insert(node.to_string(), name.clone());
+    let old = NAMES.write().insert(node.to_string(), name.clone());
     if old != Some(name) {
         tracing::info!(%node, "received the name of a node");
     }
@@ -27,7 +27,7 @@ pub fn record(node: NodeId, name: &str) {
 /// Adds the field `names` to a text or JSON log line that contains the IDs of known nodes, in the order of the IDs.
 #[must_use]
 pub fn annotate(line: &str) -> Option<String> {
-    let known = NAMES.read().unwrap_or_else(PoisonError::into_inner);
+    let known = NAMES.read();
     let found: BTreeMap<usize, &str> =
         known.iter().filter_map(|(id, name)| Some((line.find(id.as_str())?, name.as_str()))).collect();
     if found.is_empty() {

@@ -4,8 +4,9 @@
 //! the log, so each reason is logged at most once per interval.
 
 use std::fmt::Display;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
+
+use parking_lot::{Mutex, MutexGuard};
 
 /// The minimum interval between two log messages for the same reason.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
@@ -92,7 +93,7 @@ impl Rejections {
     }
 
     fn lock(&self) -> MutexGuard<'_, [Tally; Rejection::COUNT]> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

@@ -10,10 +10,11 @@
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use gramme_admission::FairPool;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 
 use super::registry::Activity;
@@ -125,6 +126,6 @@ impl Claims {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }

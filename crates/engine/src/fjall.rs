@@ -9,8 +9,8 @@
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::{fmt, io};
 
 use bytes::Bytes;
@@ -18,6 +18,7 @@ use fjall::compaction::Leveled;
 use fjall::{AbstractTree, Database, Keyspace, KeyspaceCreateOptions, LsmError, SeqNo};
 use gramme_log::raw::{create_private_dir, free_gradually, private_options, sync_directory};
 use lsm_tree::Table;
+use parking_lot::{Mutex, RwLock};
 
 use super::fjall_files::{self, Replacements, TableList};
 use super::fjall_pacing::{Pacer, Turn, Writers};
@@ -83,7 +84,7 @@ impl FjallEngine {
 
     /// Loads the table list from disk, and deletes the tables that are not in it. Reads wait meanwhile.
     fn reopen(&self) -> fjall::Result<()> {
-        let mut tree = self.tree.write().unwrap_or_else(PoisonError::into_inner);
+        let mut tree = self.tree.write();
         *tree = None;
         let filter = Arc::new(self.writers.clone());
         let db = Database::builder(&self.directory)
@@ -101,7 +102,7 @@ impl FjallEngine {
         action: &'static str,
         call: impl FnOnce(&Keyspace) -> fjall::Result<T>,
     ) -> Result<T, EngineError> {
-        let tree = self.tree.read().unwrap_or_else(PoisonError::into_inner);
+        let tree = self.tree.read();
         catch_panic(action, || call(&tree.as_ref().ok_or(fjall::Error::Poisoned)?.rows))
     }
 
@@ -119,7 +120,7 @@ impl FjallEngine {
     }
 
     fn add_leftovers(&self, first_id: u64) {
-        let mut first = self.first_leftover.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut first = self.first_leftover.lock();
         *first = Some(first.map_or(first_id, |first| first.min(first_id)));
     }
 
@@ -274,7 +275,7 @@ impl Engine for FjallEngine {
 
     fn clean_up(&self) -> Result<(), EngineError> {
         self.try_copy_list();
-        let first_leftover = self.first_leftover.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let first_leftover = self.first_leftover.lock().take();
         let Some(first_id) = first_leftover else { return Ok(()) };
         self.with_rows("delete a table", |rows| {
             let _turn = self.writers.take_turn()?;

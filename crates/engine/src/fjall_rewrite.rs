@@ -10,8 +10,8 @@ use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader};
 use std::ops::{Bound, RangeInclusive};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use fjall::{AbstractTree, CompressionType, Keyspace, LsmError, SeqNo, Slice};
@@ -20,6 +20,7 @@ use lsm_tree::merge::Merger;
 use lsm_tree::table::filter::standard_bloom::Builder as BloomFilter;
 use lsm_tree::table::{Scanner, Writer};
 use lsm_tree::{Cache, Checksum, InternalValue, Table};
+use parking_lot::Mutex;
 use xxhash_rust::xxh3::Xxh3;
 
 use super::fjall::{FjallEngine, catch_panic, io_fault};
@@ -112,7 +113,7 @@ pub(super) fn merge_runs(
     damaged: &Mutex<BTreeSet<u64>>,
     supervisor: &Supervisor,
 ) -> fjall::Result<Replacements> {
-    let damaged = || damaged.lock().unwrap_or_else(PoisonError::into_inner);
+    let damaged = || damaged.lock();
     let runs: Vec<Vec<Table>> = rows.tree.current_version().l0().iter().map(|run| run.to_vec()).collect();
     let fits = |tables: &Vec<Table>| {
         let bytes: u64 = tables.iter().map(|table| table.metadata.file_size).sum();

@@ -1,9 +1,9 @@
 //! The in-memory storage engine.
 
 use std::collections::BTreeMap;
-use std::sync::{PoisonError, RwLock};
 
 use bytes::Bytes;
+use parking_lot::RwLock;
 
 use super::{Engine, EngineError, EngineOp};
 
@@ -19,11 +19,11 @@ impl Engine for MemoryEngine {
     }
 
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
-        Ok(self.rows.read().unwrap_or_else(PoisonError::into_inner).get(key).cloned())
+        Ok(self.rows.read().get(key).cloned())
     }
 
     fn apply(&self, ops: Vec<EngineOp>) -> Result<(), EngineError> {
-        let mut rows = self.rows.write().unwrap_or_else(PoisonError::into_inner);
+        let mut rows = self.rows.write();
         for op in ops {
             match op {
                 EngineOp::Put(key, value) => rows.insert(key, value.into()),
@@ -39,7 +39,7 @@ impl Engine for MemoryEngine {
         to: &[u8],
         visit: &mut dyn FnMut(&[u8], Bytes) -> bool,
     ) -> Result<(), EngineError> {
-        let rows = self.rows.read().unwrap_or_else(PoisonError::into_inner);
+        let rows = self.rows.read();
         rows.range(from.to_vec()..to.to_vec()).rev().all(|(key, value)| visit(key, value.clone()));
         Ok(())
     }
@@ -50,7 +50,7 @@ impl Engine for MemoryEngine {
         to: Option<&[u8]>,
         visit: &mut dyn FnMut(&[u8], Bytes) -> bool,
     ) -> Result<(), EngineError> {
-        let rows = self.rows.read().unwrap_or_else(PoisonError::into_inner);
+        let rows = self.rows.read();
         let rows = rows.range(from.to_vec()..);
         for (key, value) in rows.take_while(|(key, _)| to.is_none_or(|to| key.as_slice() < to)) {
             if !visit(key, value.clone()) {

@@ -4,9 +4,10 @@
 use std::fmt::Display;
 use std::io;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use parking_lot::{Mutex, MutexGuard};
 use rand::seq::SliceRandom;
 use tokio::net::{ToSocketAddrs, UdpSocket};
 use tokio::sync::Notify;
@@ -185,7 +186,7 @@ impl GossipHandle {
 
 impl Shared {
     fn lock(&self) -> MutexGuard<'_, Membership> {
-        self.membership.lock().unwrap_or_else(PoisonError::into_inner)
+        self.membership.lock()
     }
 
     fn now(&self) -> u64 {

@@ -4,7 +4,7 @@
 //! which Riak clients and browsers support. The user name in Basic authentication is ignored, because the
 //! secret alone identifies the user.
 
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -74,7 +74,7 @@ pub(crate) async fn check(
         tracing::info!(target: AUDIT_TARGET, user = name, %peer, %method, path = redact_path(path), "audit: change requested");
     } else if permission == Permission::Cluster(Role::Backup) {
         // A backup consists of thousands of requests.
-        let mut logged = context.backup_user.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut logged = context.backup_user.lock();
         if logged.replace(name.to_owned()).as_deref() != Some(name) {
             tracing::info!(target: AUDIT_TARGET, user = name, %peer, "audit: backup data requested on a connection");
         }

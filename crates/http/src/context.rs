@@ -1,10 +1,11 @@
 //! State shared by the HTTP request handlers.
 
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use gramme_admin::local_admin::LocalAdminAuth;
 use gramme_runtime::driver::Handle;
+use parking_lot::Mutex;
 
 use crate::origin::OriginCheck;
 use crate::watch::Interrupts;

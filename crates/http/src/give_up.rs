@@ -3,12 +3,12 @@
 //! The node first drops the connection's task. That frees the request's memory, and ensures that it starts nothing more.
 //! The response is therefore written without hyper. The client may be the cause, so the node does not wait for it.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime};
 
 use gramme_connections::registry::Activity;
 use http_body_util::{BodyExt, Collected};
 use hyper::http::{HeaderValue, Method, Request, StatusCode, header};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::io::AsyncWriteExt;
 
 use crate::error::{self, HttpError};
@@ -102,7 +102,7 @@ impl OpenRequest {
     }
 
     fn lock(&self) -> MutexGuard<'_, Option<Unanswered>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

@@ -10,7 +10,7 @@ use std::collections::VecDeque;
 use std::future::{pending, poll_fn};
 use std::io::{self, IoSlice};
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -19,6 +19,7 @@ use gramme_connections::sockets::Stream;
 use gramme_runtime::driver::Handle;
 use hyper::http::Method;
 use hyper::http::request::Parts;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::watch::Receiver;
 
@@ -154,7 +155,7 @@ impl SharedStream {
     }
 
     fn lock(&self) -> MutexGuard<'_, Peekable> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

@@ -382,7 +382,9 @@ proptest! {
         for (now, step) in (1..).zip(steps) {
             step.apply(&mut objects, now, has_patches);
             let mut merged = Object::new();
-            objects.iter().for_each(|object| merged.merge(object));
+            for object in &objects {
+                merged.merge(object);
+            }
             let stored = rows(&index, "k", &merged).rows;
             for time in [0, now, now + 5, now + 10, now + 100].map(TimeBounds::exact) {
                 let visible = merged.clone().visible(ConflictResolution::CrdtMerge, time).expect("no clock skew");

@@ -73,7 +73,9 @@ proptest! {
         theirs.extend(changes);
         let build_tree = |keys: &BTreeMap<u16, u8>| {
             let mut tree = Tree::new(bits);
-            keys.iter().for_each(|(key, version)| tree.add(&key.to_le_bytes(), &[*version]));
+            for (key, version) in keys {
+                tree.add(&key.to_le_bytes(), &[*version]);
+            }
             tree
         };
         let one = build_tree(&ours);

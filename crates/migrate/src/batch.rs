@@ -6,7 +6,6 @@
 //! in between, the read fails and the key starts again.
 
 use std::ops::Range;
-use std::sync::PoisonError;
 use std::sync::atomic::Ordering;
 
 use redis::{Pipeline, Value};
@@ -86,8 +85,7 @@ impl<'a> Copier<'a> {
             });
             let (now, later) = rest.split_at(fitting.count().max(1));
             let large_key = &self.migration.large_key;
-            let _turn = (now[0].bytes > READ_BUDGET_BYTES)
-                .then(|| large_key.lock().unwrap_or_else(PoisonError::into_inner));
+            let _turn = (now[0].bytes > READ_BUDGET_BYTES).then(|| large_key.lock());
             let mut values = self.read_values(batch, now)?;
             self.check_field_expiry(batch, &values)?;
             values.retain(|(at, _)| batch.outcomes[*at].is_none());

@@ -5,14 +5,15 @@
 
 use std::fmt;
 use std::io::Write;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
 use gramme_config::exit::{USAGE, exit_error};
 use indicatif::{ProgressBar, ProgressStyle};
+use parking_lot::Mutex;
 use redis::{Pipeline, Value};
 
 use crate::batch::Copier;
@@ -251,7 +252,7 @@ impl<'a> Migration<'a> {
 
     fn copy_batches(&self, thread: usize, batches: &Mutex<Receiver<Names>>, reports: &SyncSender<Report>) {
         let mut copier = Copier::new(self, thread);
-        let next = || batches.lock().unwrap_or_else(PoisonError::into_inner).recv();
+        let next = || batches.lock().recv();
         while let Ok((database, names)) = next() {
             let outcomes =
                 copier.copy(database, &names).with_context(|| format!("cannot copy database {database}"));

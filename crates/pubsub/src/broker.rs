@@ -7,13 +7,14 @@
 //! The lock of `incoming` is taken before that of `registry`. That of `outgoing` is never held together with another.
 
 use std::cmp::Reverse;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use gramme_base::NodeId;
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{Position, Publish, StreamAck, StreamEvent};
+use parking_lot::Mutex;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::time::Instant;
 
@@ -22,7 +23,7 @@ use crate::incoming::{Arrival, Fate, Incoming, Retry};
 use crate::outgoing::Outgoing;
 use crate::query::Queries;
 use crate::subscriptions::{Registry, database_bit};
-use crate::{Link, MIN_WAITING_MESSAGES, Message, Pacer, SubscriptionKind, detach, lock};
+use crate::{Link, MIN_WAITING_MESSAGES, Message, Pacer, SubscriptionKind, detach};
 
 /// The capacity of a queue of work from other nodes, in bytes.
 const QUEUE_BYTES: usize = 4 << 20;
@@ -124,21 +125,21 @@ impl Broker {
     /// Replaces the connections to other nodes.
     pub fn set_links<L: Link + 'static>(&self, links: impl IntoIterator<Item = (NodeId, L)>) {
         let links = links.into_iter().map(|(node, link)| (node, Arc::new(link) as Arc<dyn Link>)).collect();
-        lock(&self.outgoing).set_links(links);
+        self.outgoing.lock().set_links(links);
     }
 
     /// Sets the nodes whose network is degraded. Publishers wait only briefly for them.
     pub fn set_lossy(&self, nodes: &[NodeId]) {
-        lock(&self.outgoing).lossy = nodes.to_vec();
+        self.outgoing.lock().lossy = nodes.to_vec();
     }
 
     /// Recovers lost fragments, and detects the loss of nodes. `members` are the cluster's other members.
     ///
     /// It must be called several times per second.
     pub fn tick(&self, members: &[NodeId]) {
-        lock(&self.outgoing).tick(members);
-        let links = lock(&self.outgoing).links();
-        let mut incoming = lock(&self.incoming);
+        self.outgoing.lock().tick(members);
+        let links = self.outgoing.lock().links();
+        let mut incoming = self.incoming.lock();
         if incoming.tick(members, |node| links.contains_key(node)) {
             self.close_subscribers_from_before(Instant::now());
         }
@@ -149,7 +150,7 @@ impl Broker {
     ///
     /// From the first call on, [`publish`](Self::publish) never completes.
     pub fn finish(&self) -> bool {
-        lock(&self.outgoing).finish()
+        self.outgoing.lock().finish()
     }
 
     /// Sends a message to the subscribers at all nodes. Returns the number of receivers at this node.
@@ -157,10 +158,10 @@ impl Broker {
     /// Waits while other nodes are far behind. The caller must enforce [`MAX_NAME_BYTES`](crate::MAX_NAME_BYTES) and
     /// [`MAX_PAYLOAD_BYTES`](crate::MAX_PAYLOAD_BYTES).
     pub async fn publish(&self, message: Message) -> usize {
-        while !lock(&self.outgoing).try_append(&message) {
+        while !self.outgoing.lock().try_append(&message) {
             tokio::time::sleep(SPACE_POLL_INTERVAL).await;
         }
-        lock(&self.counters).pubsub_messages_published += 1;
+        self.counters.lock().pubsub_messages_published += 1;
         if !self.has_subscribers() {
             return 0;
         }
@@ -182,29 +183,29 @@ impl Broker {
     fn on_publish(&self, from: NodeId, Publish { run, event }: Publish) {
         let ack = match event {
             StreamEvent::Fragment(fragment) => {
-                lock(&self.incoming).on_fragment(from, run, &fragment, self.has_subscribers())
+                self.incoming.lock().on_fragment(from, run, &fragment, self.has_subscribers())
             }
             StreamEvent::Position(position) => Some(self.on_position(from, run, &position)),
-            StreamEvent::Ack(ack) => return lock(&self.outgoing).on_ack(from, run, &ack),
+            StreamEvent::Ack(ack) => return self.outgoing.lock().on_ack(from, run, &ack),
         };
         if let Some(ack) = ack {
             self.acknowledge(from, run, ack);
         }
-        if lock(&self.incoming).has_arrivals() {
+        if self.incoming.lock().has_arrivals() {
             self.arrived.notify_one();
         }
     }
 
     fn on_position(&self, from: NodeId, run: u64, position: &Position) -> StreamAck {
         // The lock ensures that no message from after a gap reaches a subscriber that the gap affects.
-        let mut incoming = lock(&self.incoming);
+        let mut incoming = self.incoming.lock();
         let comparison = incoming.on_position(from, run, position);
         if let Some(lost_until) = comparison.lost_until {
             self.close_subscribers_from_before(lost_until);
         }
         drop(incoming);
         if comparison.is_new_run {
-            lock(&self.outgoing).on_restart(from);
+            self.outgoing.lock().on_restart(from);
         }
         comparison.ack
     }
@@ -215,7 +216,7 @@ impl Broker {
 
     /// Sends a message if the connection takes it.
     pub(crate) fn send(&self, to: NodeId, message: &PeerMessage) {
-        let link = lock(&self.outgoing).link(to);
+        let link = self.outgoing.lock().link(to);
         if let Some(link) = link {
             link.try_send(message);
         }
@@ -223,11 +224,11 @@ impl Broker {
 
     /// Closes the subscribers that can be affected if messages of any channel were lost until `time`.
     fn close_subscribers_from_before(&self, time: Instant) {
-        let registry = lock(&self.registry);
+        let registry = self.registry.lock();
         let affected = registry.remote_recipients().filter(|inbox| inbox.created_at <= time);
         let count = affected.filter(|inbox| inbox.close_for(CloseReason::Gap)).count();
         drop(registry);
-        lock(&self.counters).pubsub_gap_disconnects += count as u64;
+        self.counters.lock().pubsub_gap_disconnects += count as u64;
     }
 
     /// Delivers the messages of other nodes, and responds to their queries. Never completes.
@@ -240,13 +241,13 @@ impl Broker {
     async fn deliver_arrivals(&self) {
         let mut pacer = Pacer::default();
         loop {
-            let arrival = lock(&self.incoming).pop();
+            let arrival = self.incoming.lock().pop();
             if let Some(arrival) = arrival {
                 self.deliver(arrival, &mut pacer).await;
                 tokio::task::coop::consume_budget().await;
                 continue;
             }
-            let retries = lock(&self.incoming).take_retries();
+            let retries = self.incoming.lock().take_retries();
             for Retry { node, run, ack } in retries {
                 self.acknowledge(node, run, ack);
             }
@@ -256,7 +257,7 @@ impl Broker {
 
     /// Queues a message for this node's subscribers, or closes them if it was lost. Returns the number of deliveries.
     async fn deliver(&self, Arrival { message, published_at, fate }: Arrival, pacer: &mut Pacer) -> usize {
-        let patterns = Arc::clone(&lock(&self.registry).patterns);
+        let patterns = Arc::clone(&self.registry.lock().patterns);
         let shared = SharedMessage::new(message, &self.backlog);
         self.max_backlog_bytes.fetch_max((MIN_WAITING_MESSAGES + 1) * shared.bytes, Ordering::Relaxed);
         let message = &shared.message;
@@ -276,17 +277,17 @@ impl Broker {
             }
         }
         let count =
-            lock(&self.registry).visit_recipients(message, published_at, &matching, |inbox, pattern| {
+            self.registry.lock().visit_recipients(message, published_at, &matching, |inbox, pattern| {
                 match fate {
                     Fate::Arrived => inbox.push(&shared, pattern),
                     Fate::Lost => inbox.close_for(CloseReason::Gap),
                 }
             });
         if fate == Fate::Lost {
-            lock(&self.counters).pubsub_gap_disconnects += count as u64;
+            self.counters.lock().pubsub_gap_disconnects += count as u64;
             return 0;
         }
-        lock(&self.counters).pubsub_messages_delivered += count as u64;
+        self.counters.lock().pubsub_messages_delivered += count as u64;
         if self.is_over_limit() {
             self.close_slowest();
         }
@@ -303,7 +304,7 @@ impl Broker {
 
     /// Closes the subscribers that are furthest behind, until the backlog is within its limit.
     fn close_slowest(&self) {
-        let mut inboxes: Vec<_> = lock(&self.registry).inboxes.values().cloned().collect();
+        let mut inboxes: Vec<_> = self.registry.lock().inboxes.values().cloned().collect();
         inboxes.sort_by_cached_key(|inbox| Reverse(inbox.waiting().1));
         for inbox in inboxes.iter().take_while(|_| self.is_over_limit()) {
             if inbox.waiting().0 > 0 {
@@ -322,10 +323,10 @@ impl Broker {
 
     /// Returns the current metrics.
     pub fn stats(&self) -> Stats {
-        let counters = *lock(&self.counters);
-        let pubsub_messages_dropped = lock(&self.outgoing).dropped;
-        let pubsub_messages_missed = lock(&self.incoming).missed;
-        let registry = lock(&self.registry);
+        let counters = *self.counters.lock();
+        let pubsub_messages_dropped = self.outgoing.lock().dropped;
+        let pubsub_messages_missed = self.incoming.lock().missed;
+        let registry = self.registry.lock();
         let topics = |kind: SubscriptionKind| registry.topics[kind as usize].len() as u64;
         Stats {
             pubsub_messages_dropped,

@@ -5,14 +5,15 @@
 //! subscriber takes a large message in parts. The message stays in the queue meanwhile, so closing the queue frees it.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU16, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use crate::{MIN_WAITING_MESSAGES, Message, lock, memory_of};
+use crate::{MIN_WAITING_MESSAGES, Message, memory_of};
 
 /// The size of its waiting messages above which a subscriber is closed, in bytes, unless they are very large.
 pub(crate) const MAX_INBOX_BYTES: usize = 8 << 20;
@@ -139,7 +140,7 @@ impl Inbox {
 
     /// Returns the number of waiting messages, and their size in bytes.
     pub fn waiting(&self) -> (usize, usize) {
-        let queue = lock(&self.queue);
+        let queue = self.queue.lock();
         (queue.deliveries.len(), queue.bytes)
     }
 
@@ -168,7 +169,7 @@ impl Inbox {
 
     /// Closes the inbox. Returns `false` if it was already closed.
     pub(crate) fn close_for(&self, reason: CloseReason) -> bool {
-        let mut queue = lock(&self.queue);
+        let mut queue = self.queue.lock();
         let closed = queue.closed.or(Some(reason));
         let dropped = std::mem::replace(&mut *queue, Queue { closed, ..Queue::default() });
         drop(queue);
@@ -178,12 +179,12 @@ impl Inbox {
     }
 
     pub(crate) fn close_reason(&self) -> Option<CloseReason> {
-        lock(&self.queue).closed
+        self.queue.lock().closed
     }
 
     /// Appends a message, or closes the inbox if it is full. Returns `true` if the message was appended.
     pub(crate) fn push(&self, shared: &Arc<SharedMessage>, pattern: Option<&Bytes>) -> bool {
-        let mut queue = lock(&self.queue);
+        let mut queue = self.queue.lock();
         let is_repeated = queue.deliveries.back().is_some_and(|last| Arc::ptr_eq(&last.shared, shared));
         let bytes = ENTRY_BYTES + if is_repeated { 0 } else { shared.bytes };
         queue.largest = queue.largest.max(bytes);
@@ -209,7 +210,7 @@ impl Inbox {
     }
 
     pub(crate) fn pop(&self) -> Option<Delivery> {
-        let mut queue = lock(&self.queue);
+        let mut queue = self.queue.lock();
         if let Some(front) = queue.deliveries.front_mut().filter(|front| !front.is_last()) {
             let part = front.clone();
             front.offset += PART_BYTES;

@@ -11,7 +11,6 @@ mod subscriptions;
 #[cfg(test)]
 mod tests;
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -63,8 +62,4 @@ fn memory_of(message: &Message) -> usize {
 fn detach(message: &Message) -> Message {
     let [channel, payload] = [&message.channel, &message.payload].map(|part| Bytes::copy_from_slice(part));
     Message { channel, payload, ..*message }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

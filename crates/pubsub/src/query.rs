@@ -5,7 +5,6 @@
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
@@ -14,12 +13,13 @@ use gramme_base::NodeId;
 use gramme_resp::Pattern;
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{CountSubscribers, CountSubscribersReply};
+use parking_lot::Mutex;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::Instant;
 
 use crate::broker::WorkQueue;
 use crate::subscriptions::Topic;
-use crate::{Broker, Pacer, SubscriptionFilter, lock};
+use crate::{Broker, Pacer, SubscriptionFilter};
 
 /// The time for which a query waits for other nodes.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
@@ -53,7 +53,7 @@ struct PendingQuery<'a>(&'a Queries, u64);
 
 impl Drop for PendingQuery<'_> {
     fn drop(&mut self) {
-        lock(&self.0.pending).remove(&self.1);
+        self.0.pending.lock().remove(&self.1);
     }
 }
 
@@ -68,7 +68,7 @@ impl Queries {
     pub(crate) fn on_reply(&self, mut reply: CountSubscribersReply) {
         let bytes: usize =
             reply.counts.iter().flatten().map(|(name, _)| name.len() + NAME_OVERHEAD_BYTES).sum();
-        if let Some((replies, max_bytes)) = lock(&self.pending).get(&reply.id) {
+        if let Some((replies, max_bytes)) = self.pending.lock().get(&reply.id) {
             if bytes > *max_bytes {
                 reply.counts = None;
             }
@@ -126,10 +126,10 @@ impl Broker {
         filter: &SubscriptionFilter,
         max_bytes: usize,
     ) -> Result<BTreeMap<Bytes, u64>, TooManyNames> {
-        let links = lock(&self.outgoing).links();
+        let links = self.outgoing.lock().links();
         let (sender, mut replies) = mpsc::channel(links.len().max(1));
         let id = self.queries.next_id.fetch_add(1, Ordering::Relaxed);
-        lock(&self.queries.pending).insert(id, (sender, max_bytes));
+        self.queries.pending.lock().insert(id, (sender, max_bytes));
         let _pending = PendingQuery(&self.queries, id);
         let deadline = Instant::now() + QUERY_TIMEOUT;
         let query = PeerMessage::CountSubscribers(CountSubscribers { id, filter: filter.clone() });
@@ -180,12 +180,12 @@ impl Broker {
     }
 
     fn count_name(&self, filter: &SubscriptionFilter, name: &Bytes) -> u64 {
-        lock(&self.registry).topics[filter.kind as usize].get(name).map_or(0, |topic| visible(topic, filter))
+        self.registry.lock().topics[filter.kind as usize].get(name).map_or(0, |topic| visible(topic, filter))
     }
 
     /// Returns the next names from `start`, each with its number of subscribers.
     fn page(&self, filter: &SubscriptionFilter, start: Bound<Bytes>) -> Vec<(Bytes, u64)> {
-        let registry = lock(&self.registry);
+        let registry = self.registry.lock();
         let topics = registry.topics[filter.kind as usize].range::<Bytes, _>((start, Bound::Unbounded));
         topics.take(PAGE_NAMES).map(|(name, topic)| (name.clone(), visible(topic, filter))).collect()
     }

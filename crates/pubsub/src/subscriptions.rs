@@ -13,7 +13,7 @@ use gramme_resp::{Pattern, PatternTooLong};
 use tokio::time::Instant;
 
 use crate::inbox::{Delivery, Inbox};
-use crate::{Broker, MAX_NAME_BYTES, Message, SWITCH_MASTER_CHANNEL, SubscriptionKind, lock};
+use crate::{Broker, MAX_NAME_BYTES, Message, SWITCH_MASTER_CHANNEL, SubscriptionKind};
 
 /// The maximum number of different patterns at one node. A pattern counts once for each `STEPS_PER_PATTERN` that it
 /// can take to match.
@@ -174,7 +174,7 @@ impl Broker {
         client: String,
         databases: u16,
     ) -> Result<Subscriber, SubscribeError> {
-        let mut registry = lock(&self.registry);
+        let mut registry = self.registry.lock();
         let memory =
             registry.memory.try_acquire(client.clone(), OVERHEAD_BYTES).ok_or(SubscribeError::Memory)?;
         registry.last_id += 1;
@@ -198,7 +198,7 @@ impl Subscriber {
         if databases != self.inbox.databases() {
             self.inbox.set_databases(databases);
             for name in self.names(SubscriptionKind::Pattern) {
-                lock(&self.broker.registry).enable_pattern(name, databases);
+                self.broker.registry.lock().enable_pattern(name, databases);
             }
         }
     }
@@ -243,7 +243,7 @@ impl Subscriber {
             return Err(SubscribeError::Memory);
         }
         let name = Bytes::copy_from_slice(name);
-        let inserted = lock(&self.broker.registry).insert(kind, &name, self);
+        let inserted = self.broker.registry.lock().insert(kind, &name, self);
         match inserted {
             Ok(()) => self.names[kind as usize].extend([name]),
             Err(_) => self.release(&name),
@@ -254,7 +254,7 @@ impl Subscriber {
     /// Ends a subscription, if it exists. Its waiting messages are not delivered.
     pub fn unsubscribe(&mut self, kind: SubscriptionKind, name: &[u8]) {
         if self.names[kind as usize].remove(name) {
-            lock(&self.broker.registry).remove(kind, name, self.id);
+            self.broker.registry.lock().remove(kind, name, self.id);
             self.release(name);
         }
     }
@@ -279,11 +279,11 @@ impl Drop for Subscriber {
         for kind in SubscriptionKind::ALL {
             // Publishers must not wait until all subscriptions are removed.
             for name in self.names(kind) {
-                lock(&self.broker.registry).remove(kind, name, self.id);
+                self.broker.registry.lock().remove(kind, name, self.id);
             }
         }
         self.inbox.close();
-        let mut registry = lock(&self.broker.registry);
+        let mut registry = self.broker.registry.lock();
         registry.inboxes.remove(&self.id);
         self.broker.set_subscribers(registry.inboxes.len());
     }

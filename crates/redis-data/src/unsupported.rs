@@ -4,10 +4,10 @@
 //! applications ignore errors, so the node also counts each command by name and logs its first use.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
 use gramme_resp::Reply;
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::Caller;
 use crate::error::{coded, error, escape_truncated};
@@ -103,7 +103,7 @@ impl UnsupportedCounts {
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<String, u64>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

@@ -8,8 +8,8 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
 use bytes::Bytes;
@@ -20,6 +20,7 @@ use gramme_object::parse_integer;
 use gramme_pubsub::{Inbox, SubscriptionKind};
 use gramme_resp::{Reply, Version};
 use gramme_runtime::access::Permission;
+use parking_lot::Mutex;
 
 use crate::error::{Outcome, error, escape_truncated, syntax};
 use crate::server::Server;
@@ -79,7 +80,7 @@ impl Registration {
                 ..Details::default()
             }),
         });
-        lock(&session.server.clients.0).insert(session.id, Arc::clone(&client));
+        session.server.clients.0.lock().insert(session.id, Arc::clone(&client));
         Self(Arc::clone(&session.server), client)
     }
 
@@ -95,18 +96,14 @@ impl Registration {
 
 impl Drop for Registration {
     fn drop(&mut self) {
-        lock(&self.0.clients.0).remove(&self.1.id);
+        self.0.clients.0.lock().remove(&self.1.id);
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Copies a session's state to its entry. `memory_bytes` is the memory of its requests and replies, if it is known.
 pub(crate) fn update(session: &Session, memory_bytes: Option<usize>) {
     let Some(Registration(_, client)) = &session.registration else { return };
-    let mut details = lock(&client.details);
+    let mut details = client.details.lock();
     let state = &session.state;
     if details.user != session.user() || details.name != state.name || details.library != state.library {
         details.user = session.user().to_owned();
@@ -128,13 +125,13 @@ pub(crate) fn update(session: &Session, memory_bytes: Option<usize>) {
 
 impl Client {
     fn client_type(&self) -> &'static str {
-        if lock(&self.details).inbox.is_some() { "pubsub" } else { "normal" }
+        if self.details.lock().inbox.is_some() { "pubsub" } else { "normal" }
     }
 
     /// Returns the connection's line in `CLIENT LIST`.
     fn describe(&self) -> String {
         let Self { id, peer, local_addr, fd, .. } = self;
-        let details = lock(&self.details);
+        let details = self.details.lock();
         let Details { user, name, library: [library, release], database, command, memory_bytes, .. } =
             &*details;
         let age = self.started_at.elapsed().as_secs();
@@ -164,7 +161,7 @@ impl Client {
     /// Makes the connection close after its current batch. Returns `false` if it was already killed.
     fn kill(&self) -> bool {
         let was_killed = self.is_killed.swap(true, Ordering::AcqRel);
-        if let Some(inbox) = &lock(&self.details).inbox {
+        if let Some(inbox) = &self.details.lock().inbox {
             inbox.close();
         }
         self.activity.interrupt();
@@ -175,12 +172,12 @@ impl Client {
 /// Returns the connections that the session's user may see and kill.
 fn visible(session: &Session) -> Vec<Arc<Client>> {
     let is_admin = session.authorize(Permission::Cluster(Role::Admin)).is_ok();
-    let mut clients: Vec<_> = lock(&session.server.clients.0).values().cloned().collect();
+    let mut clients: Vec<_> = session.server.clients.0.lock().values().cloned().collect();
     // A connection that has not logged in has the name of a user who may exist.
     clients.retain(|client| {
         is_admin
             || client.id == session.id
-            || client.activity.is_authenticated() && lock(&client.details).user == session.user()
+            || client.activity.is_authenticated() && client.details.lock().user == session.user()
     });
     clients
 }
@@ -293,7 +290,7 @@ impl KillFilter {
         (self.includes_self || client.id != own_id)
             && self.id.is_none_or(|id| id == client.id)
             && self.client_type.is_none_or(|wanted| wanted == client.client_type())
-            && self.user.as_ref().is_none_or(|user| user[..] == *lock(&client.details).user.as_bytes())
+            && self.user.as_ref().is_none_or(|user| user[..] == *client.details.lock().user.as_bytes())
             && is_address(self.peer.as_ref(), client.peer)
             && is_address(self.local_addr.as_ref(), client.local_addr)
             && client.started_at.elapsed().as_secs() >= self.min_age_secs

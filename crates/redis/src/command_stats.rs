@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError};
+
+use parking_lot::Mutex;
 
 /// The number of error codes beyond which further ones are counted as [`OTHER_CODE`].
 const MAX_ERROR_CODES: usize = 128;
@@ -71,7 +72,7 @@ impl CommandStats {
         let word = text.split(u8::is_ascii_whitespace).next().unwrap_or_default();
         let is_plain = (1..=MAX_CODE_BYTES).contains(&word.len())
             && word.iter().all(|byte| byte.is_ascii_uppercase() || *byte == b'_');
-        let mut errors = self.errors.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut errors = self.errors.lock();
         let code = str::from_utf8(word)
             .ok()
             .filter(|code| is_plain && (errors.len() < MAX_ERROR_CODES || errors.contains_key(*code)));
@@ -95,7 +96,7 @@ impl CommandStats {
 
     /// Returns the number of error replies for each code.
     pub(crate) fn errors(&self) -> BTreeMap<String, u64> {
-        self.errors.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.errors.lock().clone()
     }
 }
 

@@ -7,11 +7,10 @@
 //! The limit applies to each unit, so that errors do not depend on how requests were batched. [`RequestMemory`]
 //! enforces it while a unit is planned, and [`ReplyMemory`] while it runs.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
-
 use gramme_connections::reservation::{MemoryTimeout, Reservation};
 use gramme_resp::Reply;
 use gramme_runtime::metrics::Rejection;
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::error::{Outcome, exceeds_memory_limit, out_of_memory, try_again};
 use crate::plan::Plan;
@@ -146,11 +145,11 @@ impl<'a> ReplyMemory<'a> {
     }
 
     fn lock(&self) -> MutexGuard<'_, &'a mut Reservation> {
-        self.reservation.lock().unwrap_or_else(PoisonError::into_inner)
+        self.reservation.lock()
     }
 
     fn reservation(&mut self) -> &mut Reservation {
-        self.reservation.get_mut().unwrap_or_else(PoisonError::into_inner)
+        self.reservation.get_mut()
     }
 
     /// Creates an empty permit.

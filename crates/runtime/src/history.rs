@@ -7,11 +7,11 @@
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use gramme_api::Stats;
 use gramme_wire::peer::Traffic;
+use parking_lot::Mutex;
 
 use crate::metrics::{Operation, Outcome};
 
@@ -123,7 +123,7 @@ impl History {
     /// Adds a sample of the node's metrics to the history if `SAMPLE_INTERVAL` has elapsed since the previous
     /// one.
     pub fn record(&self, now: Instant, stats: &Stats) {
-        let mut buffer = self.buffer.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut buffer = self.buffer.lock();
         let Some(at) = buffer.last else {
             buffer.last = Some(now);
             return;
@@ -153,12 +153,12 @@ impl History {
 
     /// Returns the requests of the latest interval, or `None` until the first one has ended.
     pub(crate) fn traffic(&self) -> Option<Traffic> {
-        self.buffer.lock().unwrap_or_else(PoisonError::into_inner).traffic.clone()
+        self.buffer.lock().traffic.clone()
     }
 
     /// Returns all samples in the node's metrics history, oldest first.
     pub fn samples(&self) -> Vec<Sample> {
-        self.buffer.lock().unwrap_or_else(PoisonError::into_inner).samples.iter().copied().collect()
+        self.buffer.lock().samples.iter().copied().collect()
     }
 }
 

@@ -3,12 +3,12 @@
 //! An entry has the request's key but none of its values, which can be large or confidential.
 
 use std::collections::VecDeque;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use gramme_api::{Login, Role};
 use gramme_connections::ClientId;
 use gramme_object::Key;
+use parking_lot::{Mutex, MutexGuard};
 
 /// The description of a slow request.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -119,7 +119,7 @@ impl SlowLog {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 }
 

@@ -8,7 +8,6 @@
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
@@ -23,6 +22,7 @@ use gramme_config::{certificates, ports};
 use gramme_gossip::MemberState;
 use gramme_runtime::driver::Handle;
 use gramme_storage::EngineKind;
+use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::server::{Control, Server, StartOptions};
@@ -391,7 +391,7 @@ struct PortReservation(Vec<u16>);
 
 impl PortReservation {
     fn new(count: usize) -> anyhow::Result<Self> {
-        let mut reserved = RESERVED_PORTS.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut reserved = RESERVED_PORTS.lock();
         let picked = ports::pick([127, 0, 0, 1].into(), count, &reserved)?;
         reserved.extend(&picked);
         Ok(Self(picked))
@@ -400,7 +400,7 @@ impl PortReservation {
 
 impl Drop for PortReservation {
     fn drop(&mut self) {
-        RESERVED_PORTS.lock().unwrap_or_else(PoisonError::into_inner).retain(|port| !self.0.contains(port));
+        RESERVED_PORTS.lock().retain(|port| !self.0.contains(port));
     }
 }
 

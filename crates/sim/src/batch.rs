@@ -3,8 +3,9 @@
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
+
+use parking_lot::Mutex;
 
 use crate::check::{self, Invariant, Staleness, Violation};
 use crate::cluster::{Outcome, run};
@@ -97,15 +98,14 @@ pub fn run_and_check_all(settings: &[Settings], mut on_result: impl FnMut(RunRes
                     let at = next.fetch_add(1, Ordering::Relaxed);
                     let Some(run_settings) = settings.get(at as usize) else { return };
                     let result = run_and_check(*run_settings);
-                    let mut waiting = waiting.lock().unwrap_or_else(PoisonError::into_inner);
+                    let mut waiting = waiting.lock();
                     waiting.1.insert(at, result);
                     while let (turn, Some(result)) = {
                         let turn = waiting.0;
                         (turn, waiting.1.remove(&turn))
                     } {
                         waiting.0 = turn + 1;
-                        let should_continue =
-                            on_result.lock().unwrap_or_else(PoisonError::into_inner)(result);
+                        let should_continue = on_result.lock()(result);
                         if !should_continue {
                             next.store(settings.len() as u64, Ordering::Relaxed);
                             waiting.0 = u64::MAX;

@@ -2,11 +2,12 @@
 //!
 //! Neither job is needed to store or read a row. If one fails, the store therefore keeps running, and the job is retried.
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use gramme_engine::{Allowance, EngineError, Fault, Supervisor};
+use parking_lot::Mutex;
 
 use crate::shared::{SPACE_CHECK_INTERVAL, Shared};
 use crate::space::{Sizes, SpacePolicy};
@@ -76,8 +77,7 @@ impl Compactor {
             }
             // Pauses leave the disk to commits and reads. Without those, they would only prolong a backlog.
             let operations = read(&supervised.counters.batches) + read(&supervised.counters.engine_reads);
-            let is_idle =
-                activity.lock().unwrap_or_else(PoisonError::into_inner).is_idle(operations, Instant::now());
+            let is_idle = activity.lock().is_idle(operations, Instant::now());
             let allowance = supervised.policy.allowance(&supervised.sizes());
             Allowance { is_urgent: allowance.is_urgent || is_idle, ..allowance }
         });

@@ -2,10 +2,11 @@
 
 use std::fmt;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, Weak};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use gramme_engine::{Engine, EngineError, Fault, Usage};
+use parking_lot::{Mutex, MutexGuard, RwLock};
 
 use crate::buffer::{Buffer, Memtable};
 use crate::corruption_marker::CorruptionMarker;
@@ -138,30 +139,29 @@ impl Shared {
     }
 
     pub(crate) fn buffer(&self) -> MutexGuard<'_, Buffer> {
-        // A panic cannot leave the maps inconsistent, because each operation on them is a single call.
-        self.buffer.lock().unwrap_or_else(PoisonError::into_inner)
+        self.buffer.lock()
     }
 
     /// Returns the current engine. Related operations must use the same `Arc`.
     pub(crate) fn engine(&self) -> Arc<dyn Engine> {
-        Arc::clone(&self.engine.read().unwrap_or_else(PoisonError::into_inner).1)
+        Arc::clone(&self.engine.read().1)
     }
 
     pub(crate) fn engine_number(&self) -> u64 {
-        self.engine.read().unwrap_or_else(PoisonError::into_inner).0
+        self.engine.read().0
     }
 
     /// Replaces the engine and returns the previous one.
     pub(crate) fn replace_engine(&self, number: u64, engine: Arc<dyn Engine>) -> (u64, Arc<dyn Engine>) {
-        std::mem::replace(&mut *self.engine.write().unwrap_or_else(PoisonError::into_inner), (number, engine))
+        std::mem::replace(&mut *self.engine.write(), (number, engine))
     }
 
     pub(crate) fn defrag_target(&self) -> MutexGuard<'_, Option<Weak<dyn Engine>>> {
-        self.defrag_target.lock().unwrap_or_else(PoisonError::into_inner)
+        self.defrag_target.lock()
     }
 
     pub(crate) fn space(&self) -> MutexGuard<'_, Space> {
-        self.space.lock().unwrap_or_else(PoisonError::into_inner)
+        self.space.lock()
     }
 
     /// Returns the size of the stored objects, if the caller has reported it.
@@ -290,7 +290,7 @@ impl Shared {
     }
 
     pub(crate) fn repair(&self) -> MutexGuard<'_, Option<RepairCondition>> {
-        self.repair.lock().unwrap_or_else(PoisonError::into_inner)
+        self.repair.lock()
     }
 
     /// Runs an engine call on the checkpointer's thread and records its start time, so that a hung call can
@@ -299,7 +299,7 @@ impl Shared {
         &self,
         call: impl FnOnce() -> Result<T, EngineError>,
     ) -> Result<T, EngineError> {
-        let set = |timer| *self.engine_call.lock().unwrap_or_else(PoisonError::into_inner) = timer;
+        let set = |timer| *self.engine_call.lock() = timer;
         set(Some(CallTimer::new(Instant::now())));
         let result = call();
         set(None);
@@ -308,7 +308,7 @@ impl Shared {
 
     /// Returns how long the checkpointer's current engine call has been running. Call this at least every [`MAX_CHECK_GAP`].
     pub(crate) fn engine_call_elapsed(&self) -> Duration {
-        let mut timer = self.engine_call.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut timer = self.engine_call.lock();
         timer.as_mut().map_or(Duration::ZERO, |timer| timer.check(Instant::now()))
     }
 

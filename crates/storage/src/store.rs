@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{self, Sender};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
@@ -13,6 +13,7 @@ use gramme_base::{ClusterVersion, NewerFormatError};
 use gramme_log::raw::{Fault, LogWriter, Position, create_private_dir};
 use gramme_merkle::Leaf;
 use gramme_ring::PartitionId;
+use parking_lot::Mutex;
 
 use crate::batch::{RowKey, WriteBatch};
 use crate::buffer::{Buffer, BufferLookup};
@@ -327,7 +328,7 @@ impl Store {
     /// Batches are committed in submission order, and [`Hooks::on_commit`](crate::Hooks::on_commit) receives
     /// the results. If `sync` is `true`, the log is synced immediately, otherwise within one second.
     pub fn submit(&self, batch: WriteBatch, sync: bool) -> u64 {
-        let mut submissions = self.submissions.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut submissions = self.submissions.lock();
         let sequence = submissions.next;
         submissions.next += 1;
         // The committer exits early only after it has reported a failure.
@@ -477,7 +478,7 @@ impl Store {
         if !self.shared.is_repaired {
             return;
         }
-        let submitted = self.submissions.lock().unwrap_or_else(PoisonError::into_inner).next - 1;
+        let submitted = self.submissions.lock().next - 1;
         self.shared.losses_recorded_at.store(submitted, Ordering::Release);
         self.checkpoint();
     }
@@ -504,12 +505,7 @@ impl Store {
         if let Some(checkpointer) = self.threads.pop() {
             let _ = checkpointer.join();
         }
-        let _ = self
-            .submissions
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .commands
-            .send(CommitterCommand::Stop);
+        let _ = self.submissions.lock().commands.send(CommitterCommand::Stop);
         for thread in self.threads.drain(..) {
             thread.thread().unpark();
             let _ = thread.join();

@@ -2,9 +2,10 @@
 //! operations that no test uses.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use anyhow::{Context, ensure};
+use parking_lot::Mutex;
 use serde_json::Value;
 
 /// A node's OpenAPI specification, with a record of which operations were tested.
@@ -37,7 +38,7 @@ impl Openapi {
             ensure!((400..500).contains(&status), "an undocumented operation must return a 4xx status");
             return Ok(());
         };
-        self.used.lock().unwrap_or_else(PoisonError::into_inner).insert((method, template));
+        self.used.lock().insert((method, template));
         let responses = &operation["responses"];
         let response = responses.get(status.to_string()).or_else(|| responses.get("default"));
         let response =
@@ -117,7 +118,7 @@ impl Openapi {
 
     /// Returns the documented operations for which no response was checked.
     pub fn unused(&self) -> Vec<String> {
-        let used = self.used.lock().unwrap_or_else(PoisonError::into_inner);
+        let used = self.used.lock();
         let paths = self.spec["paths"].as_object().into_iter().flatten();
         let all = paths.flat_map(|(path, operations)| {
             operations

@@ -5,9 +5,9 @@
 
 use std::net::{TcpListener, UdpSocket};
 use std::ops::Range;
-use std::sync::{Mutex, PoisonError};
 
 use anyhow::Context;
+use parking_lot::Mutex;
 
 /// The range of ports to allocate from.
 ///
@@ -26,7 +26,7 @@ struct Reserved {
 
 /// Reserves `count` consecutive ports and returns the first one.
 fn take(count: u16) -> u16 {
-    let mut reserved = RESERVED.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut reserved = RESERVED.lock();
     if reserved.unused.len() < count.into() {
         let blocks = PORTS.into_iter().find_map(|_| try_reserve(count)).expect("a block of ports is free");
         reserved.sockets.extend(blocks.sockets);

@@ -10,9 +10,10 @@
 use std::collections::{BTreeMap, BinaryHeap};
 use std::net::{SocketAddr, UdpSocket};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, mpsc};
+use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use rand::RngExt;
 
 /// The socket read timeout, after which a proxy thread checks whether it should stop.
@@ -90,12 +91,12 @@ impl Proxy {
 
     /// Sets the faults for traffic from node `from` to node `to`.
     pub fn set(&self, from: usize, to: usize, path: PathFaults) {
-        self.faults.lock().unwrap_or_else(PoisonError::into_inner)[from][to] = path;
+        self.faults.lock()[from][to] = path;
     }
 
     /// Removes all faults.
     pub fn heal(&self) {
-        let mut faults = self.faults.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut faults = self.faults.lock();
         for path in faults.iter_mut().flatten() {
             *path = PathFaults::default();
         }
@@ -118,7 +119,7 @@ struct Forwarder {
 
 impl Forwarder {
     fn forward(&self, socket: &Arc<UdpSocket>, to: SocketAddr, bytes: &[u8]) {
-        let path = self.faults.lock().unwrap_or_else(PoisonError::into_inner)[self.from][self.to];
+        let path = self.faults.lock()[self.from][self.to];
         let mut rng = rand::rng();
         if path.is_blocked || rng.random_range(0..100) < path.loss {
             return;

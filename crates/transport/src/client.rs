@@ -1,15 +1,16 @@
 //! A client for one server that resolves the server's addresses, connects on demand, and reconnects after a
 //! disconnect.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use gramme_base::NodeId;
+use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-use crate::connector::{Connector, lock};
+use crate::connector::Connector;
 use crate::error::ConnectError;
 use crate::rpc::RpcClient;
 
@@ -70,7 +71,7 @@ impl Client {
 
     /// Sets the addresses to use for the next connection attempt.
     pub fn set_addresses(&self, addresses: Vec<String>) {
-        *lock(&self.inner.addresses) = addresses;
+        *self.inner.addresses.lock() = addresses;
     }
 
     /// Returns `true` if the connection has closed or the last connection attempt failed.
@@ -128,7 +129,7 @@ impl Inner {
     /// address takes seconds to fail.
     async fn connect(&self) -> Result<ConnectionGuard, ConnectError> {
         let (result_tx, mut result_rx) = mpsc::unbounded_channel();
-        for name in lock(&self.addresses).clone() {
+        for name in self.addresses.lock().clone() {
             tokio::spawn(connect_to_host(Arc::clone(&self.connector), name, self.node, result_tx.clone()));
         }
         drop(result_tx);
@@ -141,7 +142,7 @@ impl Inner {
             }
         }
         let first_error = first_error.unwrap_or_else(|| ConnectError::Failed("no known address".to_owned()));
-        tracing::debug!(error = %first_error, addresses = ?lock(&self.addresses), "cannot connect");
+        tracing::debug!(error = %first_error, addresses = ?self.addresses.lock(), "cannot connect");
         Err(first_error)
     }
 }

@@ -7,10 +7,11 @@
 //! always fits ([`crate::send_buffer`]).
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 
 use gramme_base::NodeId;
+use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::settings::{CONNECTION_WINDOW_BYTES, LARGE_FRAME_THRESHOLD_BYTES, MAX_CLIENTS};
@@ -91,7 +92,7 @@ impl<S: Ord + Copy> ConnectionLimiter<S> {
         max_per_source: usize,
         max_total: usize,
     ) -> Option<ConnectionPermit<S>> {
-        let mut open = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut open = self.0.lock();
         let count = open.by_source.get(&source).copied().unwrap_or(0);
         if count >= max_per_source || open.total >= max_total {
             return None;
@@ -110,7 +111,7 @@ pub(crate) struct ConnectionPermit<S: Ord> {
 
 impl<S: Ord> Drop for ConnectionPermit<S> {
     fn drop(&mut self) {
-        let mut open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut open = self.open.lock();
         open.total -= 1;
         match open.by_source.get_mut(&self.source) {
             Some(count) if *count > 1 => *count -= 1,

@@ -2,9 +2,10 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use gramme_base::NodeId;
+use parking_lot::Mutex;
 use tokio::sync::mpsc;
 
 use crate::connection::{ConnectionEvent, ConnectionId};
@@ -42,13 +43,13 @@ impl Connector {
         let endpoint = self.endpoint(address).map_err(|error| ConnectError::Failed(error.to_string()))?;
         let connection = endpoint.connect(address, Protocol::Client, node).await?;
         let rpc = RpcClient::new(connection.clone());
-        lock(&self.rpc_clients).insert(connection.id(), rpc.clone());
+        self.rpc_clients.lock().insert(connection.id(), rpc.clone());
         Ok(rpc)
     }
 
     /// Returns the endpoint for the address family of `to`, binding it on first use.
     fn endpoint(&self, to: SocketAddr) -> Result<Endpoint, BindError> {
-        let cached = &mut lock(&self.endpoints)[usize::from(to.is_ipv6())];
+        let cached = &mut self.endpoints.lock()[usize::from(to.is_ipv6())];
         if let Some(endpoint) = cached {
             return Ok(endpoint.clone());
         }
@@ -62,12 +63,12 @@ impl Connector {
     /// Returns `true` if the RPC client's connection is still open and registered with the connector, so that
     /// it can be used for calls.
     pub(crate) fn is_open(&self, rpc: &RpcClient) -> bool {
-        !rpc.connection().is_closed() && lock(&self.rpc_clients).contains_key(&rpc.connection().id())
+        !rpc.connection().is_closed() && self.rpc_clients.lock().contains_key(&rpc.connection().id())
     }
 
     /// Closes all connections and waits until the peers have been notified.
     pub async fn close(&self) {
-        let endpoints = lock(&self.endpoints).clone();
+        let endpoints = self.endpoints.lock().clone();
         for endpoint in endpoints.iter().flatten() {
             endpoint.close().await;
         }
@@ -76,29 +77,24 @@ impl Connector {
 
 impl Drop for Connector {
     fn drop(&mut self) {
-        for endpoint in lock(&self.endpoints).iter().flatten() {
+        for endpoint in self.endpoints.lock().iter().flatten() {
             endpoint.close_now();
         }
     }
-}
-
-pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // No code panics while it holds a lock.
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 async fn dispatch_replies(mut events: mpsc::Receiver<ConnectionEvent>, rpc_clients: RpcClients) {
     while let Some(event) = events.recv().await {
         match event {
             ConnectionEvent::Frames { connection, frames, .. } => {
-                let rpc = lock(&rpc_clients).get(&connection.id()).cloned();
+                let rpc = rpc_clients.lock().get(&connection.id()).cloned();
                 if let Some(rpc) = rpc {
                     rpc.handle_frames(frames);
                 }
             }
             ConnectionEvent::Closed { connection, reason, .. } => {
                 tracing::debug!(%reason, "connection closed");
-                let removed = lock(&rpc_clients).remove(&connection.id());
+                let removed = rpc_clients.lock().remove(&connection.id());
                 if let Some(rpc) = removed {
                     rpc.close();
                 }

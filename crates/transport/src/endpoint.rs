@@ -3,10 +3,11 @@
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use gramme_base::NodeId;
+use parking_lot::Mutex;
 use quinn::{AsyncUdpSocket, Runtime, TokioRuntime};
 use quinn_proto::{ConnectionIdGenerator, HashedConnectionIdGenerator};
 use tokio::sync::{Semaphore, mpsc, watch};
@@ -213,7 +214,7 @@ impl Endpoint {
     /// Received frames that wait to be handled may use half as much in addition. A lower limit also reduces the QUIC
     /// windows of client connections.
     pub fn set_client_memory(&self, bytes: usize) {
-        *self.client_pools.lock().unwrap_or_else(PoisonError::into_inner) = ClientPools::new(bytes);
+        *self.client_pools.lock() = ClientPools::new(bytes);
     }
 
     /// Limits the memory for the frames that are queued for all other nodes. By default, only each connection has a
@@ -435,7 +436,7 @@ async fn accept_connection(
         // The rejection is counted. Logging each one would flood the log.
         return Ok(());
     };
-    let pools = endpoint.client_pools.lock().unwrap_or_else(PoisonError::into_inner).clone();
+    let pools = endpoint.client_pools.lock().clone();
     quic.set_send_window(pools.window_bytes.into());
     quic.set_receive_window(pools.window_bytes.into());
     let max_frame = endpoint.max_client_frame;

@@ -2,14 +2,15 @@
 //! use.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::client::Client;
-use crate::connector::{Connector, lock};
+use crate::connector::Connector;
 use crate::error::ConnectError;
 use crate::identity::Credentials;
 use crate::rpc::CallError;
@@ -84,7 +85,7 @@ impl Pool {
     }
 
     fn client(&self, server: String) -> Client {
-        let mut clients = lock(&self.clients);
+        let mut clients = self.clients.lock();
         let client = clients.remove(&server).map(|(client, _)| client).unwrap_or_else(|| {
             clients.retain(|_, (_, called)| called.elapsed() < IDLE_TIMEOUT);
             Client::new(&self.connector, None, vec![server.clone()])
@@ -105,6 +106,6 @@ mod tests {
             tokio::time::advance(IDLE_TIMEOUT / 2).await;
             pool.client(server.to_owned());
         }
-        assert_eq!(lock(&pool.clients).keys().collect::<Vec<_>>(), ["busy:1", "new:1"]);
+        assert_eq!(pool.clients.lock().keys().collect::<Vec<_>>(), ["busy:1", "new:1"]);
     }
 }

@@ -1,10 +1,11 @@
 //! Request-reply calls over a connection, with timeouts and cancellation.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
 use crate::connection::Connection;
@@ -165,8 +166,8 @@ impl RpcClient {
         pending.calls.clear();
     }
 
-    fn pending(&self) -> std::sync::MutexGuard<'_, PendingCalls> {
-        self.pending.lock().unwrap_or_else(PoisonError::into_inner)
+    fn pending(&self) -> parking_lot::MutexGuard<'_, PendingCalls> {
+        self.pending.lock()
     }
 }
 

@@ -2,9 +2,9 @@
 
 use std::any::Any;
 use std::mem;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
 use crate::client_limits::{BytePermit, ByteSemaphore};
@@ -76,8 +76,7 @@ impl SendBuffer {
     }
 
     fn buffer(&self) -> MutexGuard<'_, Buffer> {
-        // No code panics while it holds the lock.
-        self.buffer.lock().unwrap_or_else(PoisonError::into_inner)
+        self.buffer.lock()
     }
 
     /// Returns `true` if the buffer holds at least half of its maximum number of bytes or frames.

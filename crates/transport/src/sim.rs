@@ -10,10 +10,11 @@ use std::fmt;
 use std::io::{self, IoSliceMut};
 use std::net::SocketAddr;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use quinn::udp::{EcnCodepoint, RecvMeta, Transmit};
 use quinn::{AsyncUdpSocket, UdpPoller};
 use rand::rngs::ChaCha8Rng;
@@ -161,7 +162,7 @@ impl SimNetwork {
     }
 
     fn inner(&self) -> MutexGuard<'_, Inner> {
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
+        self.inner.lock()
     }
 
     /// Creates a UDP socket at `address` on the simulated network. It replaces an existing one, which is
@@ -257,7 +258,7 @@ impl fmt::Debug for SimSocket {
 
 impl SimSocket {
     fn put(&self, key: (Instant, u64), datagram: Datagram) {
-        let mut inbox = self.inbox.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut inbox = self.inbox.lock();
         inbox.datagrams.insert(key, datagram);
         // The reader must wake up earlier only if this datagram is now the first.
         let is_first = inbox.datagrams.first_key_value().is_some_and(|(first, _)| *first == key);
@@ -288,7 +289,7 @@ impl AsyncUdpSocket for SimSocket {
         bufs: &mut [IoSliceMut<'_>],
         meta: &mut [RecvMeta],
     ) -> Poll<io::Result<usize>> {
-        let mut inbox = self.inbox.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut inbox = self.inbox.lock();
         let inbox = &mut *inbox;
         let mut received = 0;
         let now = Instant::now();

@@ -7,8 +7,9 @@
 
 use std::io;
 use std::net::TcpStream;
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 
+use parking_lot::RwLock;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::server::{ClientHello, ResolvesServerCert};
@@ -36,9 +37,9 @@ struct Certificates {
 
 impl ResolvesServerCert for Certificates {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        let node = self.node.read().unwrap_or_else(PoisonError::into_inner).clone();
+        let node = self.node.read().clone();
         node.filter(|_| hello.server_name() == Some(SERVER_NAME))
-            .or_else(|| Some(Arc::clone(&self.default.read().unwrap_or_else(PoisonError::into_inner))))
+            .or_else(|| Some(Arc::clone(&self.default.read())))
     }
 }
 
@@ -67,8 +68,7 @@ impl TlsServer {
     /// Returns a [`CredentialError`] that identifies the invalid input. The current certificate then stays in
     /// use.
     pub fn replace(&self, chain: &[u8], key: &[u8]) -> Result<(), CredentialError> {
-        *self.certificates.default.write().unwrap_or_else(PoisonError::into_inner) =
-            certified_key(chain, key)?;
+        *self.certificates.default.write() = certified_key(chain, key)?;
         Ok(())
     }
 
@@ -79,18 +79,14 @@ impl TlsServer {
     /// Returns a [`CredentialError`] that identifies the invalid input. The current certificate then stays in
     /// use.
     pub fn set_node_certificate(&self, chain: &[u8], key: &[u8]) -> Result<(), CredentialError> {
-        *self.certificates.node.write().unwrap_or_else(PoisonError::into_inner) =
-            Some(certified_key(chain, key)?);
+        *self.certificates.node.write() = Some(certified_key(chain, key)?);
         Ok(())
     }
 
     /// Returns `true` if clients that connect to `host` accept the server's certificate for that name.
     #[must_use]
     pub fn is_valid_for_host(&self, host: &str) -> bool {
-        is_valid_for_host(
-            &self.certificates.default.read().unwrap_or_else(PoisonError::into_inner).cert,
-            host,
-        )
+        is_valid_for_host(&self.certificates.default.read().cert, host)
     }
 
     /// Performs the server side of a TLS handshake on `stream`.

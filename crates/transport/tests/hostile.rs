@@ -4,12 +4,13 @@
 //! protocol, are tested in `connections.rs`.
 
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use gramme_transport::raw::{ConnectionEvent, Endpoint, Frame, Kind, Protocol, RpcClient};
 use gramme_transport::{CertificateAuthority, Credentials, IssuedCertificate};
+use parking_lot::{Mutex, MutexGuard};
 use quinn::crypto::rustls::QuicClientConfig;
 use rustls::RootCertStore;
 use rustls::pki_types::pem::PemObject;
@@ -39,7 +40,7 @@ fn credentials(ca: &CertificateAuthority, issued: &IssuedCertificate) -> Arc<Cre
 fn victim() -> Victim {
     // Several tests measure the memory of the whole process, which `cargo test` shares between tests.
     static EXCLUSIVE: Mutex<()> = Mutex::new(());
-    let exclusive = EXCLUSIVE.lock().unwrap_or_else(PoisonError::into_inner);
+    let exclusive = EXCLUSIVE.lock();
     let ca = CertificateAuthority::create("test").expect("a CA");
     let own = credentials(&ca, &ca.issue_node(&[]).expect("a node"));
     let (sender, mut events) = mpsc::channel(64);

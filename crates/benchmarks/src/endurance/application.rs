@@ -6,11 +6,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::atomic::{AtomicI64, Ordering};
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, SystemTime};
 
 use gramme_testkit::http::{HttpResponse, JSON};
 use gramme_testkit::redis::Frame;
+use parking_lot::Mutex;
 use rand::distr::{Alphanumeric, SampleString};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
@@ -489,8 +489,7 @@ impl<'a> Client<'a> {
 
     /// Releases the lock that the client holds, or else tries to acquire one.
     fn use_lock(&mut self) -> Result<(), Failure> {
-        let holder =
-            |lock: usize| self.application.locks[lock].lock().unwrap_or_else(PoisonError::into_inner);
+        let holder = |lock: usize| self.application.locks[lock].lock();
         let is_valid = |lease: &Lease| SystemTime::now() < lease.until;
         if let Some(lease) = self.lease.take() {
             holder(lease.lock).take_if(|held| *held == lease);

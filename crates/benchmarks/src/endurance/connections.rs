@@ -1,12 +1,13 @@
 //! An application's connections, which fail over as `docs/redis-failover.md` describes, and the ways in which requests fail.
 
 use std::io::ErrorKind;
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use gramme_testkit::http::{Headers, HttpClient, HttpResponse};
 use gramme_testkit::redis::{Frame, RawClient};
 use gramme_testkit::{Endpoint, TestCluster};
+use parking_lot::RwLock;
 use rand::seq::SliceRandom;
 use serde::Deserialize;
 
@@ -87,11 +88,11 @@ impl Deployment {
             redis: cluster.redis(at).with_secret(Some(secret)).with_timeout(REDIS_TIMEOUT),
             http: cluster.http(at).endpoint().with_secret(Some(secret)).with_timeout(HTTP_TIMEOUT),
         };
-        *self.0.write().unwrap_or_else(PoisonError::into_inner) = (0..cluster.nodes()).map(ports).collect();
+        *self.0.write() = (0..cluster.nodes()).map(ports).collect();
     }
 
     fn nodes(&self) -> Arc<[NodePorts]> {
-        Arc::clone(&self.0.read().unwrap_or_else(PoisonError::into_inner))
+        Arc::clone(&self.0.read())
     }
 }
 

@@ -1,13 +1,13 @@
 //! Records the results of operations and the resource usage of the nodes over time.
 
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use gramme_testkit::TestCluster;
 use gramme_testkit::http::HttpClient;
 use gramme_testkit::processes::{disk_usage, peak_rss_bytes, reset_peak_rss};
 use hdrhistogram::Histogram;
+use parking_lot::{Mutex, MutexGuard};
 use serde::Deserialize;
 
 use super::connections::Failure;
@@ -138,7 +138,7 @@ pub(super) struct Recorder {
 
 impl Recorder {
     pub(super) fn lock(&self) -> MutexGuard<'_, Record> {
-        self.record.lock().unwrap_or_else(PoisonError::into_inner)
+        self.record.lock()
     }
 
     /// Samples the current processes of `cluster` from now on.
@@ -147,7 +147,7 @@ impl Recorder {
             let http = HttpClient::new(cluster.http(at).endpoint().with_timeout(SAMPLE_INTERVAL / 3));
             ObservedNode { pid: cluster.node_pid(at), store: cluster.node_dir(at).join("data"), http }
         };
-        *self.nodes.lock().unwrap_or_else(PoisonError::into_inner) = (0..cluster.nodes()).map(node).collect();
+        *self.nodes.lock() = (0..cluster.nodes()).map(node).collect();
     }
 
     /// Starts a period. The first one starts the record.
@@ -184,7 +184,7 @@ impl Recorder {
 
     /// Samples the nodes, and the disk use of the test's `directory`.
     pub(super) fn sample(&self, directory: &Path) {
-        let nodes = self.nodes.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let nodes = self.nodes.lock().clone();
         // The files on a mounted disk are also part of its image.
         let mounted = nodes.iter().filter(|node| node.store.with_extension("img").exists());
         let mounted_bytes: u64 = mounted.map(|node| disk_usage(&node.store)).sum();

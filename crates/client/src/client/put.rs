@@ -11,7 +11,6 @@
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow::{self, Break, Continue};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use gramme_base::ClusterVersion;
@@ -22,6 +21,7 @@ use gramme_transport::raw::{ConnectionId, RpcClient, ServerMessage};
 use gramme_transport::{CallError, SendError};
 use gramme_wire::ClientMessage;
 use gramme_wire::client::{GetTime, Put};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 
 use super::{Client, call_node, classify_error};
@@ -62,8 +62,7 @@ pub(super) struct NodeClocks {
 
 impl NodeClocks {
     fn samples(&self) -> MutexGuard<'_, BTreeMap<NodeId, ClockSample>> {
-        // No code panics while it holds the lock.
-        self.samples.lock().unwrap_or_else(PoisonError::into_inner)
+        self.samples.lock()
     }
 
     /// Returns a recent reading of the clock of the node at the other end of `rpc`, requesting one if needed.
@@ -230,7 +229,7 @@ mod tests {
                 }
                 _ => return Some(ClientMessage::RingReply(self.ring.clone())),
             };
-            let mut puts = self.puts.lock().expect("a lock");
+            let mut puts = self.puts.lock();
             let is_duplicate = puts.iter().any(|earlier| earlier.request == put.request);
             let is_late = put.options.start_by_ms.is_some_and(|limit| limit <= self.now_ms());
             let is_lost = put.key.key() == b"lost";
@@ -252,7 +251,7 @@ mod tests {
         let (node, client) = FakeNode::start().await;
         let result = client.bucket("b").put("lost", "x").await;
         assert!(matches!(result, Err(Error::OutcomeUnknown)));
-        let limit = node.puts.lock().expect("a lock")[0].options.start_by_ms;
+        let limit = node.puts.lock()[0].options.start_by_ms;
         assert!(limit.is_some_and(|limit| limit <= node.now_ms()), "{limit:?} at {}", node.now_ms());
     }
 

@@ -7,8 +7,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
 use std::net::TcpStream;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
@@ -19,6 +19,7 @@ use gramme_testkit::disk_faults::Shim;
 use gramme_testkit::http::{HttpClient, HttpResponse, JSON};
 use gramme_testkit::redis::RawClient;
 use gramme_testkit::{TestCluster, plan_id, supervise, wait_for};
+use parking_lot::Mutex;
 use rand::RngExt;
 use rustix::process::Signal;
 
@@ -290,22 +291,18 @@ impl Load {
     /// Sets the nodes to which clients send requests.
     pub(super) fn set_nodes(&self, cluster: &TestCluster) {
         let http = (0..cluster.nodes()).map(|at| cluster.http(at));
-        *self.shared.nodes.lock().unwrap_or_else(PoisonError::into_inner) = http.collect();
+        *self.shared.nodes.lock() = http.collect();
     }
 
     /// Stops sending requests to a node that will be removed.
     pub(super) fn remove_node(&self, http: &str) {
-        self.shared
-            .nodes
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .retain(|node| node.endpoint().address != http);
+        self.shared.nodes.lock().retain(|node| node.endpoint().address != http);
         // Requests in flight to that node may fail.
         self.record_kill();
     }
 
     pub(super) fn record_kill(&self) {
-        *self.shared.last_kill.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
+        *self.shared.last_kill.lock() = Some(Instant::now());
     }
 
     /// Waits for the failure grace period to pass, and then for `MIN_SUCCESSFUL_REQUESTS` further requests to
@@ -417,7 +414,7 @@ impl Worker {
     }
 
     fn node(&self) -> HttpClient {
-        let nodes = self.shared.nodes.lock().unwrap_or_else(PoisonError::into_inner);
+        let nodes = self.shared.nodes.lock();
         nodes[rand::rng().random_range(0..nodes.len())].clone()
     }
 
@@ -473,7 +470,7 @@ impl Worker {
             Ok(response) => format!("{}: {}", response.status, String::from_utf8_lossy(&response.body)),
             Err(error) => format!("{error:#}"),
         };
-        let last_kill = self.shared.last_kill.lock().unwrap_or_else(PoisonError::into_inner);
+        let last_kill = self.shared.last_kill.lock();
         let is_excused = last_kill.is_some_and(|at| at.elapsed() < FAILURE_GRACE_PERIOD);
         ensure!(is_excused, "a request failed, but no node had been killed: {failure}");
         self.shared.excused.fetch_add(1, Ordering::Relaxed);

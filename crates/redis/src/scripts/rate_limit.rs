@@ -1,8 +1,9 @@
 //! A limit for side effects that any client can cause, such as log messages.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
 use std::time::Instant;
+
+use parking_lot::Mutex;
 
 /// The maximum number of clients that have their own token bucket.
 const MAX_CLIENTS: usize = 256;
@@ -25,7 +26,7 @@ impl RateLimit {
 
     /// Takes `amount` tokens. Returns `false` and takes none if there are fewer.
     fn try_take(&self, amount: usize, now: Instant) -> bool {
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.state.lock();
         let (tokens, counted_at) = *state;
         let tokens = self.burst.min(tokens + self.per_second * now.duration_since(counted_at).as_secs_f64());
         let remaining = tokens - amount as f64;
@@ -35,7 +36,7 @@ impl RateLimit {
     }
 
     fn is_full(&self, now: Instant) -> bool {
-        let (tokens, counted_at) = *self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let (tokens, counted_at) = *self.state.lock();
         tokens + self.per_second * now.duration_since(counted_at).as_secs_f64() >= self.burst
     }
 }
@@ -55,7 +56,7 @@ impl ClientRateLimit {
 
     /// Takes `amount` of a client's tokens. Returns `false` and takes none if there are fewer.
     pub(crate) fn try_take(&self, client: u64, amount: usize, now: Instant) -> bool {
-        let mut clients = self.clients.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut clients = self.clients.lock();
         // A full bucket is the same as a new one.
         clients.retain(|_, bucket| !bucket.is_full(now));
         if clients.len() >= MAX_CLIENTS && !clients.contains_key(&client) {

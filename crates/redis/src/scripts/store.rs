@@ -10,8 +10,8 @@
 //! thereby for all nodes.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -21,6 +21,7 @@ use gramme_object::{Command, Content, Expiry, Key, REDIS_TYPE, ScriptClient, Val
 use gramme_quorum::GetOptions;
 use gramme_runtime::driver::ClientId;
 use gramme_runtime::requests::{self, RequestError};
+use parking_lot::{Mutex, MutexGuard};
 
 use super::jobs::{self, Attempt};
 use super::sandbox;
@@ -180,19 +181,19 @@ impl Cache {
 
 impl Cached {
     fn storage(&self) -> Storage {
-        *self.storage.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.storage.lock()
     }
 
     fn set_storage(&self, storage: Storage) {
-        *self.storage.lock().unwrap_or_else(PoisonError::into_inner) = storage;
+        *self.storage.lock() = storage;
     }
 
     fn has_lease(&self) -> bool {
-        Instant::now() < *self.lease_end.lock().unwrap_or_else(PoisonError::into_inner)
+        Instant::now() < *self.lease_end.lock()
     }
 
     fn set_lease(&self, end: Instant) {
-        *self.lease_end.lock().unwrap_or_else(PoisonError::into_inner) = end;
+        *self.lease_end.lock() = end;
     }
 }
 
@@ -216,7 +217,7 @@ impl UserScripts {
     }
 
     fn cache(&self) -> MutexGuard<'_, Cache> {
-        self.server.scripts.store.cache.lock().unwrap_or_else(PoisonError::into_inner)
+        self.server.scripts.store.cache.lock()
     }
 
     /// Waits until no node uses the scripts that were deleted from the bucket before the call.

@@ -18,12 +18,13 @@ use std::cell::Cell;
 use std::hash::{DefaultHasher, Hasher};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::rc::Rc;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use gramme_admission::FairQueue;
 use gramme_lua::Interpreter;
 use gramme_object::{MutationError, ScriptClient};
+use parking_lot::{Condvar, Mutex, MutexGuard};
 use rustix::time::{ClockId, clock_gettime};
 
 const FAST_LIMITS: CpuLimits = CpuLimits { script_ms: 20, job_ms: 250 };
@@ -231,7 +232,7 @@ impl<S: Send + Sync + 'static> Pool<S> {
     }
 
     fn lock(&self) -> MutexGuard<'_, Queue<S>> {
-        self.queue.lock().unwrap_or_else(PoisonError::into_inner)
+        self.queue.lock()
     }
 
     /// Queues a job, or drops it if the pool has no thread. A full queue drops a job of the client that has the most.
@@ -264,7 +265,7 @@ impl<S: Send + Sync + 'static> Pool<S> {
                 Some(_) => {}
                 None => {
                     queue.idle_threads += 1;
-                    queue = self.changed.wait(queue).unwrap_or_else(PoisonError::into_inner);
+                    self.changed.wait(&mut queue);
                     queue.idle_threads -= 1;
                 }
             }
@@ -350,7 +351,10 @@ mod tests {
         for connection in [1, 1, 1, 1, 2] {
             let gate = Arc::clone(&gate);
             let sender = sender.clone();
-            let work = move |_: &mut Attempt<'_, ()>| Ok(gate.lock().is_ok());
+            let work = move |_: &mut Attempt<'_, ()>| {
+                drop(gate.lock());
+                Ok(true)
+            };
             let done = move |(): &(), _| sender.send(connection).expect("a receiver");
             threads.submit(
                 &server,

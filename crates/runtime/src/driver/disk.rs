@@ -6,8 +6,8 @@
 //! batches are still being built.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
 use gramme_api::{HashedKey, MAX_SHARDS};
@@ -18,6 +18,7 @@ use gramme_storage::{
     CommitEvent, Hooks, OpenedStore, ReopenReason, RepairNeed, RowKey, Stats, Store, WriteBatch,
 };
 use gramme_wire::peer::DiskPressure;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
 /// The estimated storage overhead per row in bytes, for its key, checksums and share of the engine's tree.
@@ -67,7 +68,7 @@ impl Commits {
     }
 
     fn unsynced(&self, shard: usize) -> MutexGuard<'_, UnsyncedBatches> {
-        self.shards[shard].unsynced.lock().unwrap_or_else(PoisonError::into_inner)
+        self.shards[shard].unsynced.lock()
     }
 
     /// Wakes every shard that is waiting on a write batch with a sequence number of at most `through`, so

@@ -8,9 +8,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::RecvTimeoutError;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -29,6 +29,7 @@ use gramme_transport::{Credentials, Role};
 use gramme_wire::ClientMessage;
 use gramme_wire::client::{CheckDisk, CheckDiskReply, ReportRepair, RingReply};
 use gramme_wire::peer::PendingRepair;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::mpsc;
 
 use super::disk::{self, Disk};
@@ -101,25 +102,26 @@ impl DiskMonitor {
     }
 
     pub(super) fn state(&self) -> MutexGuard<'_, DiskState> {
-        lock(&self.state)
+        self.state.lock()
     }
 
     /// Waits until the search for corrupt tables has ended. Once the node is stopping, that takes at most one read.
     pub(super) fn join_search(&self) {
         // The panic hook has already reported a panic of the thread.
-        let _ = lock(&self.search).take().map(thread::JoinHandle::join);
+        let _ = self.search.lock().take().map(thread::JoinHandle::join);
     }
 
     /// Records another node's report, and closes its connection to confirm that.
     pub(super) fn on_report(&self, connection: &Connection, repair: PendingRepair) {
         if let Role::Node(node) = connection.role() {
-            lock(&self.reports).insert(*node, (repair, Instant::now()));
+            self.reports.lock().insert(*node, (repair, Instant::now()));
         }
         connection.close("a report has no reply");
     }
 
     pub(super) fn reported_repair(&self, node: NodeId) -> Option<PendingRepair> {
-        lock(&self.reports)
+        self.reports
+            .lock()
             .get(&node)
             .filter(|(_, at)| at.elapsed() < REPORT_LIFETIME)
             .map(|(repair, _)| *repair)
@@ -129,7 +131,7 @@ impl DiskMonitor {
     fn need_of(&self, config: &Config, files: &[UnreadableFile]) -> PendingRepair {
         let shortfall =
             space_shortfall(&config.data_dir, files.iter().map(UnreadableFile::repair_bytes).sum());
-        let mut failed_at = lock(&self.discard_failed_at);
+        let mut failed_at = self.discard_failed_at.lock();
         failed_at.take_if(|at| shortfall > 0 || at.elapsed() >= REPAIR_BACKOFF);
         match (shortfall, *failed_at) {
             (0, None) => PendingRepair::Unreadable,
@@ -140,7 +142,7 @@ impl DiskMonitor {
 
     /// Exchanges findings with the store, and returns what its repair is waiting for.
     pub(super) fn update(&self, disk: &Disk) -> Option<PendingRepair> {
-        if let Some(reason) = lock(&self.corruption).take() {
+        if let Some(reason) = self.corruption.lock().take() {
             disk.report_corrupt_file(&reason);
         }
         let repair = match *self.state() {
@@ -166,17 +168,13 @@ impl DiskMonitor {
     }
 
     fn pending_repair(&self) -> MutexGuard<'_, Option<PendingRepair>> {
-        lock(&self.pending_repair)
+        self.pending_repair.lock()
     }
 }
 
 /// Rounds up to whole MiB, because each change is an input of the state machine.
 const fn needs_space(bytes: u64) -> PendingRepair {
     PendingRepair::NeedsSpace(bytes.next_multiple_of(1 << 20))
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Opens the store. While a file that this needs is unreadable, waits for the disk or for the other owners.
@@ -194,7 +192,7 @@ pub(super) fn open_store(shared: &Arc<Shared>, options: Options) -> anyhow::Resu
             && let Err(error) = UnreadableFile::discard_all(&config.data_dir, &options, is_approved)
         {
             tracing::error!(%error, "cannot discard the unreadable blocks; if this recurs, replace the disk");
-            *lock(&monitor.discard_failed_at) = Some(Instant::now());
+            *monitor.discard_failed_at.lock() = Some(Instant::now());
         } else {
             // The operator's command does not extend to later errors.
             is_commanded = false;
@@ -311,7 +309,7 @@ pub(super) fn run(shared: &Arc<Shared>) {
 /// Starts the search for corrupt tables, unless it has started before or the node is stopping.
 fn start_search(shared: &Arc<Shared>) {
     // Holding the lock keeps a search from starting after `join_search`.
-    let mut search = lock(&shared.disk_monitor.search);
+    let mut search = shared.disk_monitor.search.lock();
     if search.is_none() && !shared.stopping.load(Ordering::Acquire) {
         // The search is throttled, and must not delay the other checks. A failure to start it is retried.
         let shared = Arc::clone(shared);
@@ -527,7 +525,7 @@ pub(super) fn check_for_peer(shared: &Arc<Shared>, connection: &Connection, id: 
                 return true;
             };
             if error.fault() == Fault::Corrupt {
-                *lock(&monitor.corruption) = Some(error.to_string());
+                *monitor.corruption.lock() = Some(error.to_string());
             } else if let state @ DiskState::Readable { .. } = &mut *monitor.state() {
                 *state = DiskState::Suspect;
             }

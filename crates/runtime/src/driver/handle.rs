@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -20,6 +20,7 @@ use gramme_quorum::{GetError, PutError};
 use gramme_replica::{ClientRoutes, Replica};
 use gramme_ring::NodeId;
 use gramme_wire::client::RingReply;
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
@@ -172,14 +173,14 @@ impl Shared {
         is_ready: bool,
     ) {
         replica.requests_overloaded += self.overloads.load(Ordering::Relaxed);
-        *self.stats.lock().unwrap_or_else(PoisonError::into_inner) = StatsSnapshot { replica, storage };
+        *self.stats.lock() = StatsSnapshot { replica, storage };
         let at = is_ready.then(std::time::Instant::now);
-        *self.ready_at.lock().unwrap_or_else(PoisonError::into_inner) = at;
+        *self.ready_at.lock() = at;
     }
 
     /// Returns the replica and storage metrics that the driver last published.
     pub fn stats(&self) -> StatsSnapshot {
-        *self.stats.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.stats.lock()
     }
 
     /// Returns `true` if all of this node's replicas are quorum-eligible, and every key has a quorum of
@@ -187,7 +188,7 @@ impl Shared {
     ///
     /// A hung driver stops reporting, and the node is then not ready. Neither is one that has yet to reopen its Redis port.
     pub fn is_ready(&self) -> bool {
-        let at = *self.ready_at.lock().unwrap_or_else(PoisonError::into_inner);
+        let at = *self.ready_at.lock();
         at.is_some_and(|at| at.elapsed() < READY_TTL)
             && !self.stopping.load(Ordering::Acquire)
             && !self.is_departing()
@@ -196,23 +197,23 @@ impl Shared {
 
     /// Returns `true` if the node is about to be removed from the cluster, and must start no more requests for keys.
     pub fn is_departing(&self) -> bool {
-        let routes = self.client_routes.lock().unwrap_or_else(PoisonError::into_inner);
+        let routes = self.client_routes.lock();
         routes.as_ref().is_some_and(|(_, routes)| routes.is_departing)
     }
 
     pub(super) fn set_client_routes(&self, routes: ClientRoutes) {
         let routes = Some((std::time::Instant::now(), Arc::new(routes)));
-        *self.client_routes.lock().unwrap_or_else(PoisonError::into_inner) = routes;
+        *self.client_routes.lock() = routes;
     }
 
     /// Returns the members to which clients can connect, or `None` if the driver has not reported them recently.
     pub fn client_routes(&self) -> Option<Arc<ClientRoutes>> {
-        let routes = self.client_routes.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let routes = self.client_routes.lock().clone();
         routes.filter(|(at, _)| at.elapsed() < READY_TTL).map(|(_, routes)| routes)
     }
 
     pub(super) fn set_member_metadata(&self, metadata: BTreeMap<NodeId, Bytes>) {
-        let mut known = self.member_metadata.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.member_metadata.lock();
         for (node, changed) in metadata.iter().filter(|(node, new)| known.get(*node) != Some(*new)) {
             log_names::record(*node, &NodeInfo::from_metadata(changed.clone()).name);
         }
@@ -221,14 +222,13 @@ impl Shared {
 
     /// Returns the name of a member, or `None` if this node has not received it.
     pub(super) fn node_name(&self, node: NodeId) -> Option<String> {
-        let metadata =
-            self.member_metadata.lock().unwrap_or_else(PoisonError::into_inner).get(&node).cloned()?;
+        let metadata = self.member_metadata.lock().get(&node).cloned()?;
         Some(NodeInfo::from_metadata(metadata).name).filter(|name| !name.is_empty())
     }
 
     /// Returns the current snapshot of the connections to other nodes.
     pub(super) fn peer_snapshot(&self) -> Arc<PeerSnapshot> {
-        Arc::clone(&self.peer_snapshot.lock().unwrap_or_else(PoisonError::into_inner))
+        Arc::clone(&self.peer_snapshot.lock())
     }
 
     /// Returns the cluster version of this node's layout.
@@ -253,26 +253,26 @@ impl Shared {
     pub(super) fn set_peer_snapshot(&self, snapshot: Arc<PeerSnapshot>) {
         let members = snapshot.nodes.iter().filter(|(node, _)| !snapshot.layout.is_removed(**node));
         self.pubsub.set_links(members.map(|(node, peer)| (*node, peer.connection.clone())));
-        *self.peer_snapshot.lock().unwrap_or_else(PoisonError::into_inner) = snapshot;
+        *self.peer_snapshot.lock() = snapshot;
         self.snapshot_version.fetch_add(1, Ordering::Release);
     }
 
     /// Records that the threads that serve clients are currently responsive.
     pub fn mark_serving(&self) {
-        *self.last_served_at.lock().unwrap_or_else(PoisonError::into_inner) = std::time::Instant::now();
+        *self.last_served_at.lock() = std::time::Instant::now();
     }
 
     /// Returns `true` if a worker thread or the thread that accepts connections is stuck, so that clients
     /// receive no responses.
     pub(super) fn is_unresponsive(&self) -> bool {
-        self.last_served_at.lock().unwrap_or_else(PoisonError::into_inner).elapsed() > UNRESPONSIVE_TIMEOUT
+        self.last_served_at.lock().elapsed() > UNRESPONSIVE_TIMEOUT
     }
 
     pub(super) fn set_users(&self, users: Authorizer) {
         if users.requires_auth() {
             gramme_config::auth_marker::record(&self.config.ring_file);
         }
-        *self.users.lock().unwrap_or_else(PoisonError::into_inner) = Some(Arc::new(users));
+        *self.users.lock() = Some(Arc::new(users));
         // The change is acknowledged only after this.
         self.close_revoked_connections();
     }
@@ -280,7 +280,7 @@ impl Shared {
     /// Closes the HTTP and Redis connections whose credentials have expired or lost permissions.
     pub fn close_revoked_connections(&self) {
         // Holding the lock keeps a connection of a newer user from being judged by older users.
-        let users = self.users.lock().unwrap_or_else(PoisonError::into_inner);
+        let users = self.users.lock();
         let Some(users) = users.as_ref() else { return };
         let mut by_user = BTreeMap::<Arc<str>, usize>::new();
         for credential in self.connections.close_revoked(|credential| users.is_valid(credential)) {
@@ -302,16 +302,16 @@ impl Shared {
 
     /// Returns the cluster's users, or `None` if this node has not received them yet.
     pub fn users(&self) -> Option<Arc<Authorizer>> {
-        self.users.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.users.lock().clone()
     }
 
     pub(super) fn set_strict_keys(&self, patterns: Arc<StrictKeys>) {
-        *self.strict_keys.lock().unwrap_or_else(PoisonError::into_inner) = Some(patterns);
+        *self.strict_keys.lock() = Some(patterns);
     }
 
     /// Returns the patterns of the strict Redis keys, or `None` if this node has not received them yet.
     pub fn strict_keys(&self) -> Option<Arc<StrictKeys>> {
-        self.strict_keys.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.strict_keys.lock().clone()
     }
 
     /// Returns the patterns if the bucket is a Redis database, and `None` for any other bucket.
@@ -332,13 +332,13 @@ impl Shared {
     /// Records that two processes or clusters with the same identity were seen.
     pub(super) fn record_identity_conflict(&self, message: String) {
         let now = std::time::Instant::now();
-        *self.identity_conflict.lock().unwrap_or_else(PoisonError::into_inner) = Some((now, message));
+        *self.identity_conflict.lock() = Some((now, message));
     }
 
     /// Returns a description of a recent observation that two processes or two clusters have the same
     /// identity, if there is one.
     pub fn identity_conflict(&self) -> Option<String> {
-        let conflict = self.identity_conflict.lock().unwrap_or_else(PoisonError::into_inner);
+        let conflict = self.identity_conflict.lock();
         conflict
             .as_ref()
             .filter(|(at, _)| at.elapsed() < IDENTITY_CONFLICT_TTL)

@@ -6,8 +6,9 @@
 //! by more than one page.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
+use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
 
 use super::ClientId;
@@ -39,7 +40,7 @@ impl ListingPool {
     }
 
     fn queue_of(&self, client: &ClientId) -> Option<Arc<Semaphore>> {
-        let mut clients = self.clients.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut clients = self.clients.lock();
         if let Some(queue) = clients.get(client).and_then(Weak::upgrade) {
             return (Arc::strong_count(&queue) <= MAX_PAGES_PER_CLIENT).then_some(queue);
         }

@@ -11,7 +11,7 @@
 
 use std::collections::VecDeque;
 use std::collections::btree_map::Entry;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use gramme_admission::{FairPool, Permit};
@@ -19,6 +19,7 @@ use gramme_api::{ClientRequest, Response};
 use gramme_quorum::GetError;
 use gramme_ring::NodeId;
 use gramme_transport::raw::{Connection, ConnectionId};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
@@ -236,7 +237,7 @@ impl Window {
     }
 
     fn usage(&self) -> MutexGuard<'_, Usage> {
-        self.usage.lock().unwrap_or_else(PoisonError::into_inner)
+        self.usage.lock()
     }
 }
 

@@ -10,9 +10,9 @@
 //! must delay neither the reads of keys nor other indexes. The indexes therefore take turns, and none may use all threads.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::mpsc::{self, Receiver, Sender};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
@@ -21,6 +21,7 @@ use gramme_object::Key;
 use gramme_ring::KeyHash;
 use gramme_step::{IndexPage, IndexRead, IndexRow, Input, LoadFailed, ScanPage, ScanRange};
 use gramme_storage::{IndexRange, Range, ReadError, RowKey, Store};
+use parking_lot::{Condvar, Mutex, MutexGuard};
 use tokio::sync::Notify;
 
 use super::disk::{index_row_key, row_key, storage_namespace};
@@ -119,7 +120,7 @@ impl<T> Turns<T> {
 
 impl IndexQueue {
     fn lock(&self) -> MutexGuard<'_, Turns<ReadBatch>> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// Runs reads until the queue is closed.
@@ -132,7 +133,7 @@ impl IndexQueue {
                 turns = self.lock();
                 turns.finish(build);
             } else {
-                turns = self.changed.wait(turns).unwrap_or_else(PoisonError::into_inner);
+                self.changed.wait(&mut turns);
             }
         }
     }
@@ -297,7 +298,7 @@ impl ReadHandle {
 
     /// Removes and returns the results of all of this worker's completed disk reads.
     pub(super) fn take(&self) -> Vec<Input> {
-        std::mem::take(&mut self.results.inputs.lock().unwrap_or_else(PoisonError::into_inner))
+        std::mem::take(&mut self.results.inputs.lock())
     }
 }
 
@@ -317,13 +318,13 @@ impl ReadBatch {
 
 impl ReadResults {
     fn extend(&self, inputs: Vec<Input>) {
-        self.inputs.lock().unwrap_or_else(PoisonError::into_inner).extend(inputs);
+        self.inputs.lock().extend(inputs);
         self.ready.notify_one();
     }
 }
 
 fn next<T>(queue: &Mutex<Receiver<T>>) -> Option<T> {
-    queue.lock().unwrap_or_else(PoisonError::into_inner).recv().ok()
+    queue.lock().recv().ok()
 }
 
 /// Executes a read and converts a panic into a failed read, so that the replica does not wait indefinitely.

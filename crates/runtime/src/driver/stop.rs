@@ -4,9 +4,10 @@
 //! deadline therefore covers all steps. After it, the threads are abandoned, so that the process can exit. To the store
 //! this is a crash, even in the middle of a checkpoint: the next start replays the commit log.
 
-use std::sync::{Mutex, PoisonError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
 
 /// The maximum duration of a stop. It exceeds the timeouts for draining the client ports and for the handover together.
 pub(super) const STOP_TIMEOUT: Duration = Duration::from_secs(20);
@@ -43,14 +44,14 @@ pub(super) struct StopProgress(Mutex<StopStage>);
 
 impl StopProgress {
     pub(super) fn enter(&self, stage: StopStage) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = stage;
+        *self.0.lock() = stage;
     }
 
     /// Waits until `thread` has finished. Fails with the current stage at `deadline`.
     pub(super) fn wait<T>(&self, thread: &JoinHandle<T>, deadline: Instant) -> Result<(), StopStage> {
         while !thread.is_finished() {
             if Instant::now() >= deadline {
-                return Err(*self.0.lock().unwrap_or_else(PoisonError::into_inner));
+                return Err(*self.0.lock());
             }
             std::thread::sleep(POLL_INTERVAL);
         }

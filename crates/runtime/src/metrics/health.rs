@@ -8,10 +8,10 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::{Mutex, PoisonError};
 
 use gramme_admin::health_check::CheckCode;
 use gramme_admin::status::StatusResponse;
+use parking_lot::Mutex;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
 use prometheus_client::metrics::MetricType;
@@ -40,7 +40,7 @@ pub(super) struct LastHealth(Mutex<Health>);
 impl LastHealth {
     /// Records the result of a status request, and returns the health to export.
     pub(super) fn update(&self, current: Health) -> Health {
-        let mut last = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last = self.0.lock();
         match (current, &mut *last) {
             (Health::Unresponsive, Health::Known { reported, lag_ms, .. }) => {
                 // The last values could be too low by now.

@@ -4,12 +4,13 @@
 //! that are stuck when a fault begins would delay those that are measured later.
 
 use std::fmt;
-use std::sync::{Mutex, PoisonError, mpsc};
+use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
 use anyhow::ensure;
 use gramme_testkit::Endpoint;
 use gramme_testkit::redis::RawClient;
+use parking_lot::Mutex;
 
 use crate::bench::dataset::random_value;
 use crate::bench::grpc::EtcdClient;
@@ -125,10 +126,10 @@ struct Pool<'a> {
 impl Pool<'_> {
     /// Sends one request. A failure closes the connection, because a late reply could follow.
     fn request(&self) -> anyhow::Result<()> {
-        let idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner).pop();
+        let idle = self.idle.lock().pop();
         let mut connection = idle.map_or_else(|| self.workload.connect(self.address), Ok)?;
         connection()?;
-        self.idle.lock().unwrap_or_else(PoisonError::into_inner).push(connection);
+        self.idle.lock().push(connection);
         Ok(())
     }
 }

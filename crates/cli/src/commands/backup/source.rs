@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
@@ -20,6 +19,7 @@ use gramme_config::exit::is_unavailable;
 use gramme_config::time::format_duration;
 use gramme_object::{ConflictResolution, GROUPED_TYPE, Key, Object, TimeBounds, VisibleObject};
 use gramme_ring::{KeyHash, PartitionId};
+use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 
 use super::properties;
@@ -131,7 +131,7 @@ impl Source {
 
     /// Returns the reasons why the data that was read may lack acknowledged writes.
     pub(super) fn gaps(&self) -> Gaps {
-        let mut gaps = lock(&self.gaps).clone();
+        let mut gaps = self.gaps.lock().clone();
         for nodes in [&mut gaps.missing_nodes, &mut gaps.undelivered_nodes] {
             *nodes = nodes.iter().map(|id| self.names.replace_ids(id)).collect();
         }
@@ -174,7 +174,7 @@ impl Source {
     pub(super) fn users(&self) -> anyhow::Result<SavedUsers> {
         let response = self.get("/admin/backup/users")?;
         if self.is_partial && response.status == UNAVAILABLE {
-            lock(&self.gaps).lacks_users = true;
+            self.gaps.lock().lacks_users = true;
             return Ok(SavedUsers::new());
         }
         parse_json(&successful(response)?.body)
@@ -250,12 +250,12 @@ impl Source {
         );
         let mut wait = Wait::new(self.patience);
         // A degraded owner that is already a gap must not delay every page. If another one is skipped, the retry waits for it.
-        let mut skips_degraded = !lock(&self.gaps).missing_nodes.is_empty();
+        let mut skips_degraded = !self.gaps.lock().missing_nodes.is_empty();
         loop {
             let response = self
                 .get_page(&format!("{path}&skip_degraded={}", std::mem::take(&mut skips_degraded)), &wait)?;
             if response.status == UNAVAILABLE {
-                let mut gaps = lock(&self.gaps);
+                let mut gaps = self.gaps.lock();
                 gaps.missing_partitions.insert(partition);
                 if is_partial && gaps.missing_partitions.len() < count as usize {
                     return Ok(None);
@@ -271,12 +271,12 @@ impl Source {
             let response = successful(response)?;
             let mut new: Vec<_> =
                 response.header(MISSING_REPLICAS_HEADER).unwrap_or_default().split_whitespace().collect();
-            new.retain(|node| !lock(&self.gaps).missing_nodes.contains(*node));
+            new.retain(|node| !self.gaps.lock().missing_nodes.contains(*node));
             if new.is_empty()
                 || !wait
                     .pause(|| self.names.replace_ids(&format!("{} to respond or recover", new.join(", "))))
             {
-                lock(&self.gaps).missing_nodes.extend(new.into_iter().map(str::to_owned));
+                self.gaps.lock().missing_nodes.extend(new.into_iter().map(str::to_owned));
                 return Ok(Some(response));
             }
         }
@@ -312,11 +312,11 @@ struct PageTimeout {
 impl PageTimeout {
     /// Returns the timeout, which is extended only within the remaining `patience`.
     fn get(&self, patience: Duration) -> Duration {
-        (2 * *lock(&self.longest_response)).min(patience).clamp(REQUEST_TIMEOUT, MAX_PAGE_TIMEOUT)
+        (2 * *self.longest_response.lock()).min(patience).clamp(REQUEST_TIMEOUT, MAX_PAGE_TIMEOUT)
     }
 
     fn record(&self, response_time: Duration) {
-        let mut longest = lock(&self.longest_response);
+        let mut longest = self.longest_response.lock();
         *longest = response_time.max(*longest);
     }
 }
@@ -381,10 +381,6 @@ pub(super) fn wait_for_handoff(
 
 fn get_json<T: DeserializeOwned>(client: &HttpClient, path: &str, patience: Duration) -> anyhow::Result<T> {
     parse_json(&successful(with_retries(client, patience.max(SHORT_PATIENCE), &get_request(path))?)?.body)
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 fn get_request(path: &str) -> HttpRequest<'static> {

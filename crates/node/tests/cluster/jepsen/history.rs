@@ -4,11 +4,11 @@ use std::fs::File;
 use std::io::Write;
 use std::path::Path;
 use std::process::Command;
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use anyhow::{bail, ensure};
 use gramme_testkit::programs::simulator;
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 
 /// The number of keys in use at any time.
@@ -41,7 +41,7 @@ impl HistoryRecorder {
 
     /// Records a write before it is sent. Returns its number, which is also its value.
     pub(super) fn begin_write(&self, mut write: Value) -> u64 {
-        let mut writes = self.writes.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut writes = self.writes.lock();
         let sent = self.now();
         if let Some(ttl) = write["expires"].as_u64() {
             // Expiry times have millisecond precision.
@@ -54,11 +54,11 @@ impl HistoryRecorder {
     }
 
     pub(super) fn end_write(&self, id: u64, outcome: Value) {
-        self.writes.lock().unwrap_or_else(PoisonError::into_inner)[id as usize - 1]["outcome"] = outcome;
+        self.writes.lock()[id as usize - 1]["outcome"] = outcome;
     }
 
     pub(super) fn read(&self, line: Value) {
-        self.reads.lock().unwrap_or_else(PoisonError::into_inner).push(line);
+        self.reads.lock().push(line);
     }
 }
 
@@ -70,13 +70,13 @@ pub(super) fn check_history(history: &HistoryRecorder, keep: Option<&Path>) -> a
     for _ in 0..history.key(KEYS) {
         writeln!(file, "{}", json!({ "key": { "kind": "fsync", "owners": [] } }))?;
     }
-    let writes = history.writes.lock().unwrap_or_else(PoisonError::into_inner);
+    let writes = history.writes.lock();
     let acked = writes.iter().filter(|write| write["outcome"].is_object()).count();
     ensure!(acked > 50, "only {acked} of {} writes were acknowledged", writes.len());
     for write in writes.iter() {
         writeln!(file, "{}", json!({ "write": write }))?;
     }
-    for read in history.reads.lock().unwrap_or_else(PoisonError::into_inner).iter() {
+    for read in history.reads.lock().iter() {
         let line = if read.get("final-read").is_some() { read.clone() } else { json!({ "read": read }) };
         writeln!(file, "{line}")?;
     }

@@ -10,14 +10,15 @@ mod client;
 mod history;
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc::{self, Receiver, Sender};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail, ensure};
 use gramme_testkit::redis::set_strict_keys;
 use gramme_testkit::{TestCluster, supervise, wait_for};
+use parking_lot::Mutex;
 use rand::seq::SliceRandom;
 use xtask::cluster::parameter;
 use xtask::run::markdown;
@@ -128,16 +129,16 @@ fn check_retired(
 ) -> anyhow::Result<(u64, Option<String>)> {
     let mut checked = 0;
     for history in retired {
-        wait_for("the key's requests finish", || lock(&history).is_complete())?;
-        let key = lock(&history).key.clone();
+        wait_for("the key's requests finish", || history.lock().is_complete())?;
+        let key = history.lock().key.clone();
         // A key that is retired during a fault would otherwise never show whether its last write survived.
         wait_for(&format!("a final read of {key} succeeds"), || {
-            let index = lock(&history).begin(Request::Read);
+            let index = history.lock().begin(Request::Read);
             let outcome = readers[rand::random_range(0..NODES)].send(&key, Request::Read);
-            lock(&history).end(index, outcome);
+            history.lock().end(index, outcome);
             outcome != Outcome::Rejected
         })?;
-        let history = lock(&history);
+        let history = history.lock();
         if !history.is_linearizable() {
             return Ok((checked, Some(format!("the history of {key} is not linearizable:\n{history}"))));
         }
@@ -196,10 +197,10 @@ impl Workload {
             let number = self.next_number.fetch_add(1, Ordering::Relaxed);
             Arc::new(Mutex::new(History::new(format!("{kind}-{number}"))))
         };
-        let mut active = lock(&self.active);
+        let mut active = self.active.lock();
         let history = active.entry(position).or_insert_with(new_key);
         // The checker locks a history only after it has left `active`, so this does not wait for a check.
-        let is_retired = lock(history).is_retired;
+        let is_retired = history.lock().is_retired;
         if is_retired {
             // The checker exits at the first violation.
             let _ = retired.send(std::mem::replace(history, new_key()));
@@ -209,9 +210,9 @@ impl Workload {
 
     /// Passes all keys in use to the checker.
     fn retire_all(&self, retired: &Sender<SharedHistory>) {
-        let active = std::mem::take(&mut *lock(&self.active));
+        let active = std::mem::take(&mut *self.active.lock());
         for history in active.into_values() {
-            lock(&history).is_retired = true;
+            history.lock().is_retired = true;
             let _ = retired.send(history);
         }
     }
@@ -225,27 +226,27 @@ impl Workload {
         request: Request,
     ) -> Outcome {
         let (key, index) = {
-            let mut history = lock(history);
+            let mut history = history.lock();
             if history.is_retired {
                 return Outcome::Rejected;
             }
             (history.key.clone(), history.begin(request))
         };
         let outcome = client.send(&key, request);
-        lock(history).end(index, outcome);
+        history.lock().end(index, outcome);
         let column = match outcome {
             Outcome::Found(_) | Outcome::Applied => 0,
             Outcome::Mismatch => 1,
             Outcome::Rejected => 2,
             Outcome::Unknown => 3,
         };
-        lock(&self.outcomes).entry((client.interface(), name)).or_default()[column] += 1;
+        self.outcomes.lock().entry((client.interface(), name)).or_default()[column] += 1;
         outcome
     }
 
     /// Prints the outcomes. Fails if too few operations succeeded for the histories to be meaningful.
     fn report(&self) -> anyhow::Result<()> {
-        let outcomes = lock(&self.outcomes);
+        let outcomes = self.outcomes.lock();
         let mut table = markdown(COLUMNS);
         for (&(interface, name), counts) in outcomes.iter() {
             let names = [interface, name].map(str::to_owned);
@@ -260,8 +261,4 @@ impl Workload {
         }
         Ok(())
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
