@@ -62,4 +62,4 @@ jobs:
       - run: cargo build --locked --package gramme-node
       - run: .github/scripts/test-dev target/debug/gramme
       # The default limit on open files is too low for tests that run in parallel.
-      - run: ulimit -n 10240 && cargo xtask test
+      - run: ulimit -n 10240 && cargo xtask test --full

@@ -46,9 +46,9 @@ pub(crate) fn run() -> anyhow::Result<()> {
     }
     let manifest = outside.join("Cargo.toml");
     let head = "[package]\nname = \"stranger\"\nedition = \"2024\"\n[dependencies]\n";
-    // Use the workspace's build profile so that proc macros are not recompiled, and C++ is not optimized.
-    let profile = "[profile.dev.build-override]\noverflow-checks = false\n\
-                   [profile.dev.package.\"*\"]\nopt-level = 0\ndebug = false\n";
+    // Use the workspace's build profile so that proc macros are not recompiled.
+    let profile = "[profile.dev]\ndebug = false\n\
+                   [profile.dev.package.\"*\"]\ndebug-assertions = false\noverflow-checks = false\n";
     let others = "tokio = { version = \"1\", features = [\"rt-multi-thread\"] }\ntempfile = \"3\"\n\
                   redis = { version = \"1\", default-features = false }\n";
     fs::write(&manifest, format!("{head}{others}{used}[patch.crates-io]\n{patches}{profile}"))?;

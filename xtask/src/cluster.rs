@@ -275,7 +275,7 @@ fn previous_binary(revision: &str) -> anyhow::Result<PathBuf> {
         std::fs::write(known, &commit)?;
     }
     let manifest = source.join("Cargo.toml");
-    let build_args = ["--package", "gramme-node", "--bin", "gramme"];
+    let build_args = ["--profile", CI_PROFILE, "--package", "gramme-node", "--bin", "gramme"];
     cargo(
         &[
             &["build", "--locked", "--target-dir", text(&target)?, "--manifest-path", text(&manifest)?],
@@ -283,7 +283,7 @@ fn previous_binary(revision: &str) -> anyhow::Result<PathBuf> {
         ]
         .concat(),
     )?;
-    Ok(target.join("debug/gramme"))
+    Ok(target.join(CI_PROFILE).join("gramme"))
 }
 
 fn extract(commit: &str, directory: &Path, source: &Path) -> anyhow::Result<()> {

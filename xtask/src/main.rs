@@ -117,8 +117,8 @@ fn measure(task: &str, args: &[String]) -> anyhow::Result<()> {
         // Its clients run in that process, and would otherwise use more CPU time than the nodes.
         run::build_as(PACKAGE, &["--bin", PACKAGE], "release")?
     } else {
-        run::cargo(&["build", "--locked", "--package", PACKAGE])?;
-        run::target().join("debug").join(PACKAGE)
+        run::cargo(&["build", "--locked", "--profile", run::CI_PROFILE, "--package", PACKAGE])?;
+        run::target().join(run::CI_PROFILE).join(PACKAGE)
     };
     let status = std::process::Command::new(program).arg(task).args(args).status()?;
     std::process::exit(status.code().unwrap_or(1))

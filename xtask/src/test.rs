@@ -30,7 +30,7 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
     let scope = match &full_name {
         Some(name) => vec!["--package", name],
         None if args.full => ALL_BUT_XTASK.to_vec(),
-        // The other packages enable features of dependencies that `cargo dev` has built without them.
+        // The other packages enable further features of dependencies, which would have to be built again.
         None => Vec::new(),
     };
     let profile = if args.full { CI_PROFILE } else { "dev" };
