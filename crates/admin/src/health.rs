@@ -1012,10 +1012,10 @@ mod tests {
     #[test]
     fn messages_use_ids_when_names_are_ambiguous() {
         let mut status = three_nodes();
-        for node in status.nodes.iter_mut() {
+        for node in &mut status.nodes {
             node.name = "x".to_owned();
         }
-        for node in status.nodes[1..].iter_mut() {
+        for node in &mut status.nodes[1..] {
             node.state = NodeState::Down;
         }
         evaluate(&mut status, true);
@@ -1065,7 +1065,7 @@ mod tests {
             let mut status = three_nodes();
             status.node.clone_from(&status.nodes[0].id);
             status.nodes[0].quorum_eligible = Some(is_verified);
-            for node in status.nodes[1..].iter_mut() {
+            for node in &mut status.nodes[1..] {
                 node.state = NodeState::Down;
             }
             evaluate(&mut status, false);
@@ -1077,7 +1077,7 @@ mod tests {
     fn members_are_not_ineligible_before_first_heartbeat() {
         for (eligible, expected) in [(None, vec![]), (Some(false), vec![CheckCode::NodesIneligible])] {
             let mut status = three_nodes();
-            for node in status.nodes.iter_mut() {
+            for node in &mut status.nodes {
                 node.quorum_eligible = eligible;
             }
             evaluate(&mut status, true);

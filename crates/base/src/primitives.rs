@@ -88,7 +88,7 @@ impl<T: Codec> Codec for Vec<T> {
 
     fn encode_to(&self, out: &mut Vec<u8>) {
         encode_length(self.len(), out);
-        for item in self.iter() {
+        for item in self {
             item.encode_to(out);
         }
     }
@@ -118,7 +118,7 @@ impl<A: Array<Item: Codec>> Codec for SmallVec<A> {
 
     fn encode_to(&self, out: &mut Vec<u8>) {
         encode_length(self.len(), out);
-        for item in self.iter() {
+        for item in self {
             item.encode_to(out);
         }
     }

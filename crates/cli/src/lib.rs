@@ -40,7 +40,7 @@ pub fn main(version: &'static str, run_node: fn(&NodeArgs) -> anyhow::Result<()>
     };
     // `gramme node` reports unknown variables in its log, which may be JSON.
     if !matches!(cli.command, Command::Node(_)) {
-        for variable in environment::unknown_variables().iter() {
+        for variable in &environment::unknown_variables() {
             eprintln!("gramme: {variable}");
         }
     }

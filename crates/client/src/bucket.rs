@@ -634,7 +634,7 @@ impl Put<'_> {
                         result => return result,
                     }
                     tokio::time::sleep(backoff.mul_f64(rand::random_range(0.5..1.0))).await;
-                    attempts = attempts + 1;
+                    attempts += 1;
                     backoff = MAX_UPDATE_BACKOFF.min(2 * backoff);
                 }
             }

@@ -493,7 +493,7 @@ fn router(layout: Layout, zone: Option<String>, nearest: &Role) -> Result<Router
         Some(zone) if !zones.contains(&zone) => return Err(ConnectError::Zone { zone, zones }),
         Some(zone) => router.pin_zone(zone),
         None => {
-            for member in nearest {
+            if let Some(member) = nearest {
                 router.prefer_zone(member.zone);
             }
         }

@@ -269,7 +269,6 @@ impl ConfigReader {
         }
     }
 
-    #[expect(clippy::too_many_lines, reason = "a table with one entry per setting")]
     fn build(&mut self) -> Option<Config> {
         let name = self.parse("name", name);
         let data_dir = self.path("data_dir");

@@ -467,7 +467,7 @@ mod tests {
     fn subscribers_are_evicted_last() {
         let connections = Connections::new(4, Arc::default(), Arc::default());
         let first: Vec<_> = std::iter::from_fn(|| log_in(&connections, "first")).collect();
-        for permit in first[..3].iter() {
+        for permit in &first[..3] {
             permit.activity().set_subscribed(true);
         }
         assert!(log_in(&connections, "second").is_some());

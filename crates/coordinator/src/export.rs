@@ -298,7 +298,7 @@ impl PendingExport {
         let mut found: BTreeMap<u32, Vec<RangeDigest>> = BTreeMap::new();
         for part in self.parts.values() {
             let ExportPart::Leaves(leaves) = part else { continue };
-            for (number, sum) in leaves.iter() {
+            for (number, sum) in leaves {
                 found.entry(*number).or_default().push(*sum);
             }
         }

@@ -335,7 +335,7 @@ impl Coordinator {
             }
             Err(PutError::Overloaded) => self.complete_forward(local.cx, id, Err(PutError::Overloaded)),
             Err(_) => {
-                for forward in self.forwards.get_mut(id) {
+                if let Some(forward) = self.forwards.get_mut(id) {
                     forward.skipped.push(local.cx.local_id());
                 }
                 self.route_forward(local, id);

@@ -162,7 +162,7 @@ impl Entry<PendingGet> {
         self.includes_fallbacks = false;
         self.read_all = true;
         self.decoder = ReadReplyDecoder::default();
-        for key_range in self.key_range.iter_mut() {
+        if let Some(key_range) = &mut self.key_range {
             key_range.1.clear();
         }
         self.memory.release();
@@ -461,7 +461,7 @@ impl Coordinator {
             let to = position.and_then(|position| {
                 assign_fallback(local, get.hashed_key.partition, &mut get.fsm, position)
             });
-            for to in to {
+            if let Some(to) = to {
                 self.read_from(local, id, to);
             }
         }

@@ -792,7 +792,7 @@ impl Coordinator {
             let to = position.and_then(|position| {
                 assign_fallback(local, put.hashed_key.partition, &mut put.fsm, position)
             });
-            for to in to {
+            if let Some(to) = to {
                 send_write(local.cx, local.cluster, put, to);
             }
         }

@@ -418,14 +418,14 @@ impl Coordinator {
             Ok(Decision::Answer(answer)) => self.answer_proposal(local, id, *answer),
             Ok(Decision::AwaitWrite(rank, answer)) => {
                 // The answer may contain the value, and takes the place of the owners' versions.
-                for (_, version) in proposal.accepted.iter_mut() {
+                for (_, version) in &mut proposal.accepted {
                     *version = None;
                 }
                 let bytes = local.store.cached(&proposal.hashed_key).map_or(0, |cached| cached.stored.len());
                 proposal.memory = self.memory.acquire(proposal.put.mutation.size() + bytes);
                 proposal.stage = Stage::AwaitingWrite(rank, answer);
                 let waiters = self.proposals.writing.get_mut(&(proposal.put.key.clone(), rank));
-                for waiters in waiters {
+                if let Some(waiters) = waiters {
                     waiters.push(id);
                 }
             }
@@ -691,7 +691,7 @@ impl Coordinator {
         let proposal = self.proposals.running.remove(local.cx, id)?;
         abandon_write(local.cx, &mut self.proposals.writing, &proposal);
         if matches!(proposal.stage, Stage::Writing(..)) || !proposal.writes.is_empty() {
-            for (node, _) in proposal.failed.iter() {
+            for (node, _) in &proposal.failed {
                 local.cx.mark_stale(*node);
             }
         }

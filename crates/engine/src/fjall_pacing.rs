@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io;
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use fjall::Keyspace;
@@ -20,7 +20,6 @@ use fjall::compaction::filter::{
     CompactionFilter, CompactionFilterResult, Context, Factory, ItemAccessor, Verdict,
 };
 use lsm_tree::SequenceNumberCounter;
-use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use super::Supervisor;
 use super::fjall_files::{table_ids, table_path};
@@ -150,8 +149,8 @@ impl Drop for Turn {
 impl Writers {
     /// Waits until no other operation may change the table list.
     pub(super) fn take_turn(&self) -> fjall::Result<Turn> {
-        let mut list = self.list();
-        self.0.turn_ended.wait_while(&mut list, |list| *list == ListState::Taken);
+        let list = self.0.turn_ended.wait_while(self.list(), |list| *list == ListState::Taken);
+        let mut list = list.unwrap_or_else(PoisonError::into_inner);
         if *list == ListState::Poisoned {
             return Err(fjall::Error::Poisoned);
         }
@@ -181,11 +180,11 @@ impl Writers {
     }
 
     fn list(&self) -> MutexGuard<'_, ListState> {
-        self.0.list.lock()
+        self.0.list.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn compaction(&self) -> MutexGuard<'_, Compaction> {
-        self.0.compaction.lock()
+        self.0.compaction.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -244,7 +244,7 @@ impl Gossip {
                 self.send(from, response, out);
             }
             Message::Records { records, wants } => {
-                for record in records.iter() {
+                for record in &records {
                     self.merge(record, out);
                 }
                 let response = sync::on_wants(&self.table, &self.budget, &wants, &mut self.rng);

@@ -165,7 +165,7 @@ pub(crate) async fn rows(handle: &Handle, parts: &Parts) -> Result<Response, Htt
         let range = (first, after.clone(), last);
         let mut exported = export::export_rows(handle, partition, range, sources, read_options).await?;
         let mut body = Vec::new();
-        for row in std::mem::take(&mut exported.rows).iter() {
+        for row in &std::mem::take(&mut exported.rows) {
             row.write_to(&mut body);
         }
         Ok::<_, HttpError>((body, exported))

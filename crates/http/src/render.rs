@@ -199,7 +199,7 @@ fn version_headers(sibling: VisibleSibling<'_>) -> HeaderMap {
             for (name, value) in content.headers() {
                 put_stored(&mut headers, name, value);
             }
-            for at in sibling.expires_at_ms {
+            if let Some(at) = sibling.expires_at_ms {
                 put(&mut headers, EXPIRES, &http_date(at));
             }
         }

@@ -194,7 +194,7 @@ impl RowRange {
     fn with_prefix(prefix: Vec<u8>) -> Self {
         let mut to = prefix.clone();
         while to.pop_if(|byte| *byte == u8::MAX).is_some() {}
-        for byte in to.last_mut() {
+        if let Some(byte) = to.last_mut() {
             *byte += 1;
         }
         Self { from: prefix.into(), to: to.into() }

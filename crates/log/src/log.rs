@@ -239,7 +239,7 @@ fn replay<S: Default, R>(
         if batch.is_snapshot() {
             state = Some(S::default());
         }
-        for state in state.iter_mut() {
+        if let Some(state) = &mut state {
             for record in batch.records() {
                 drop(apply(state, record));
             }

@@ -171,7 +171,7 @@ fn compaction_frees_space_and_survives_crash_at_any_point() {
     }
     let old: Vec<_> =
         segment_files(&path).into_iter().zip([backup_dir.join("first"), backup_dir.join("second")]).collect();
-    for (file, link) in old.iter() {
+    for (file, link) in &old {
         fs::hard_link(file, link).expect("create hard link");
     }
     log.compact(|sum| vec![vec![*sum]]).expect("compact");

@@ -187,7 +187,7 @@ fn sigma(mut x: f64) -> f64 {
             return sum;
         }
         sum = next;
-        weight = weight * 2.0;
+        weight *= 2.0;
     }
 }
 
@@ -205,7 +205,7 @@ fn tau(mut x: f64) -> f64 {
             return sum / 3.0;
         }
         sum = next;
-        weight = weight * 0.5;
+        weight *= 0.5;
     }
 }
 

@@ -78,7 +78,7 @@ impl Replicas {
 
     fn merged(&self) -> Object {
         let mut all = Object::new();
-        for object in self.objects.iter() {
+        for object in &self.objects {
             all.merge(object);
         }
         all

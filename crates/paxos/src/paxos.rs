@@ -203,7 +203,7 @@ impl<R: Rng> Paxos<R> {
             }
             Message::Nack { ballot, promised } if is_acceptor => {
                 self.highest_round = self.highest_round.max(promised.round);
-                for proposer in self.proposer.iter_mut() {
+                if let Some(proposer) = &mut self.proposer {
                     proposer.on_nack(ballot);
                 }
             }

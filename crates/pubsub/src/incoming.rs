@@ -185,7 +185,7 @@ impl Incoming {
         if stream.next < position.first {
             let published_at = ago(position.discarded_age_ms);
             if stream.next >= position.listed_from && self.queue.bytes < self.max_bytes {
-                for lost in position.channels.iter() {
+                for lost in &position.channels {
                     self.queue.push(detach(lost), published_at, Fate::Lost);
                 }
             } else {

@@ -635,7 +635,7 @@ impl GetFsm {
         let mut covered = Context::new();
         for (_, response) in self.responses() {
             covered.join(&response.object.context().intersection(&self.session));
-            for seen in response.seen.iter() {
+            if let Some(seen) = &response.seen {
                 covered.join(seen);
             }
         }

@@ -180,7 +180,7 @@ impl<T> QuorumTracker<T> {
             tracker.participants.iter().filter(|participant| is_chosen(participant)).count()
                 < usize::from(min_owners)
         };
-        for participant in self.participants.iter_mut() {
+        for participant in &mut self.participants {
             participant.round = Round::Reserve;
         }
         // Zones come first, because the owners that add a zone also count toward the size of the quorum.
@@ -200,7 +200,7 @@ impl<T> QuorumTracker<T> {
             (0..MAX_SETS).any(|set| candidate.is_in_set(set) && is_short(set)) || lacks_owners(tracker)
         });
         if !self.is_quorum_reached(is_chosen) || !self.meets_zones(is_chosen) || lacks_owners(self) {
-            for participant in self.participants.iter_mut() {
+            for participant in &mut self.participants {
                 participant.round = Round::First;
             }
         }
@@ -266,8 +266,8 @@ impl<T> QuorumTracker<T> {
             // An observer that becomes a fallback is queried again, because its reply now counts toward the
             // quorum.
             Some(participant) => {
-                for set in 0..MAX_SETS {
-                    participant.positions[set] |= positions[set];
+                for (set, positions) in positions.into_iter().enumerate() {
+                    participant.positions[set] |= positions;
                 }
                 participant.response = None;
             }
@@ -354,8 +354,8 @@ impl<T> QuorumTracker<T> {
                 (0..MAX_SETS).all(|set| owned[set] & participant.positions[set] == 0),
                 "two owners share a replica position"
             );
-            for set in 0..MAX_SETS {
-                owned[set] |= participant.positions[set];
+            for (set, owned) in owned.iter_mut().enumerate() {
+                *owned |= participant.positions[set];
             }
         }
         debug_assert_eq!(owned, self.owner_positions);
@@ -529,8 +529,8 @@ impl<T> QuorumTracker<T> {
                 return false;
             }
             let is_new = (0..MAX_SETS).any(|set| participant.positions[set] & !filled[set] != 0);
-            for set in 0..MAX_SETS {
-                filled[set] |= participant.positions[set];
+            for (set, filled) in filled.iter_mut().enumerate() {
+                *filled |= participant.positions[set];
             }
             is_new || participant.is_owner
         })
@@ -547,8 +547,8 @@ impl<T> QuorumTracker<T> {
     fn positions_of(&self, is_eligible: impl Fn(&Participant<T>) -> bool) -> PositionMask {
         let mut positions = [0; MAX_SETS];
         for participant in self.participants.iter().filter(|participant| is_eligible(participant)) {
-            for set in 0..MAX_SETS {
-                positions[set] |= participant.positions[set];
+            for (set, positions) in positions.iter_mut().enumerate() {
+                *positions |= participant.positions[set];
             }
         }
         positions

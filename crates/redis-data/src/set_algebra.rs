@@ -39,7 +39,7 @@ impl SetOperation {
                 }
                 Self::Union => result.extend(set),
                 Self::Difference => {
-                    for member in set.iter() {
+                    for member in &set {
                         result.remove(member);
                     }
                 }

@@ -148,7 +148,7 @@ impl Connection {
             self.memory.end_transfer();
             if let Err(timeout) = self.request_memory(batch.size).reserve().await {
                 self.fail_transaction();
-                for unit in batch.units.iter_mut() {
+                for unit in &mut batch.units {
                     unit.fail(&timeout);
                 }
             }
@@ -516,7 +516,7 @@ impl Connection {
             }
             Work::Watched(plan, effects) => {
                 let reply = self.finish_command(spec, plan).await;
-                for spec in effects.specs.iter() {
+                for spec in &effects.specs {
                     self.trace.succeeded(spec);
                 }
                 // `EXEC` replies with an array only if the block has run.

@@ -150,7 +150,7 @@ impl<'a> KeyBatch<'a> {
 
     /// Drops all replies and messages, so that the steps are pending again.
     pub(crate) fn drop_replies(&mut self) {
-        for step in self.steps.iter_mut() {
+        for step in &mut self.steps {
             step.reply = None;
             step.messages = Bytes::new();
         }

@@ -239,7 +239,7 @@ impl Session {
         let changed = self.authorize_digest(known.map(|login| login.secret.hash), permission, |login| {
             login.filter(is_new).cloned()
         })?;
-        for login in changed {
+        if let Some(login) = changed {
             self.set_user(login);
         }
         Ok(())

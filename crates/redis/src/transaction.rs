@@ -326,7 +326,7 @@ impl Transaction {
         debug_assert!(self.steps().all(Step::is_pending), "the transaction has started");
         for part in &mut self.parts {
             part.by_key.clear();
-            for call in part.calls.iter_mut() {
+            for call in &mut part.calls {
                 call.plan.fail(error);
             }
         }
@@ -742,7 +742,7 @@ mod tests {
     fn requests(pipeline: &str) -> Vec<String> {
         let mut units = units(pipeline);
         let mut groups = Vec::new();
-        for unit in units.iter_mut() {
+        for unit in &mut units {
             unit.lend_steps(&mut groups);
         }
         describe(groups, MAX_VALUE_BYTES)
@@ -752,7 +752,7 @@ mod tests {
     fn rounds(pipeline: &str) -> String {
         let mut units = units(pipeline);
         let mut groups = Vec::new();
-        for unit in units.iter_mut() {
+        for unit in &mut units {
             unit.lend_steps(&mut groups);
         }
         let batches = key_batch::combine(groups, MAX_VALUE_BYTES);

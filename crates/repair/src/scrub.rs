@@ -458,8 +458,8 @@ impl ScrubCursor {
     fn measure_group(&mut self, HashedKey { key, .. }: &HashedKey, bytes: u64) {
         match self.groups.last_mut() {
             Some(group) if group.key.partition_key() == key.partition_key() => {
-                group.keys = group.keys + 1;
-                group.bytes = group.bytes + bytes;
+                group.keys += 1;
+                group.bytes += bytes;
             }
             _ => {
                 self.groups.retain(is_large);

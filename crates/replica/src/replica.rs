@@ -206,7 +206,7 @@ impl Replica {
     pub fn stats(&self) -> Stats {
         let per_shard: Vec<Stats> = (0..self.shards.len()).map(|shard| self.shard(shard).cx.stats).collect();
         let mut all = Stats::default();
-        for stats in per_shard.iter() {
+        for stats in &per_shard {
             all.add(stats);
         }
         let scrubs = per_shard.iter().map(|stats| stats.scrubs).min().unwrap_or_default();

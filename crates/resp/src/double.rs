@@ -95,23 +95,23 @@ fn grisu2(number: f64) -> (u128, i32) {
     let mut unit = 1_000_000_000_u128 << fraction_bits(index);
     loop {
         digits = digits * 10 + rest / unit;
-        rest = rest % unit;
+        rest %= unit;
         if rest < width || rest == width && place >= 0 {
             break;
         }
         if place > 0 {
             unit /= 10;
         } else {
-            rest = rest * 10;
-            width = width * 10;
-            distance = distance * 10;
+            rest *= 10;
+            width *= 10;
+            distance *= 10;
         }
         place -= 1;
     }
     // Move the last digit toward the number.
     while rest < distance && width - rest >= unit && 2 * rest + unit < 2 * distance {
-        digits = digits - 1;
-        rest = rest + unit;
+        digits -= 1;
+        rest += unit;
     }
     (digits, place - FIRST_POWER - index * POWER_STEP)
 }

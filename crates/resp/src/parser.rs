@@ -207,7 +207,7 @@ impl Parser {
             return Err(ProtocolError::InvalidBulkLength);
         }
         *input = rest;
-        self.remaining_bytes = self.remaining_bytes - chunk.len();
+        self.remaining_bytes -= chunk.len();
         if self.dropped.is_none() {
             self.append_partial(bytes, self.partial.len() + own);
         }

@@ -83,7 +83,7 @@ impl Reply {
     pub fn encode(&self, version: Version, out: &mut Vec<u8>) {
         let mut list = |kind, items: &[Self]| {
             number(kind, items.len(), out);
-            for item in items.iter() {
+            for item in items {
                 item.encode(version, out);
             }
         };
@@ -156,7 +156,7 @@ fn number(kind: u8, number: impl itoa::Integer, out: &mut Vec<u8>) {
 
 fn bulk(kind: u8, format: &[u8], bytes: &[u8], out: &mut Vec<u8>) {
     number(kind, format.len() + bytes.len(), out);
-    for part in [format, bytes, b"\r\n"].iter() {
+    for part in &[format, bytes, b"\r\n"] {
         out.extend_from_slice(part);
     }
 }

@@ -138,8 +138,8 @@ impl Layout {
         if let Some((partition, _)) = self.transferring().next() {
             return Err(DeltaError::InvalidTransition(partition.prefix));
         }
-        self.depth = self.depth + 1;
-        self.splits = self.splits + 1;
+        self.depth += 1;
+        self.splits += 1;
         let halves = |partition_entry: PartitionEntry| {
             let half = PartitionEntry { epoch: self.id.version, ..partition_entry };
             [half.clone(), half]
@@ -237,7 +237,7 @@ impl Roster {
             roster.leaving.clear();
         }
         if roster.eligible_member_count() == 0 {
-            for member in roster.members.iter_mut() {
+            for member in &mut roster.members {
                 member.weight = Member::DEFAULT_WEIGHT;
             }
         }

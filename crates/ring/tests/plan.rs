@@ -114,7 +114,7 @@ fn unsatisfiable_request_is_reported() {
         "with two zones and three replicas, two replicas in one zone is an even spread"
     );
     members.push(Member { zone: "c".into(), ..Member::new(NodeId(1)) });
-    for member in members.iter_mut() {
+    for member in &mut members {
         member.weight = if member.zone == "c" { 0 } else { 1 };
     }
     assert!(make_plan(&members, 6, None).zone_imbalanced.is_empty(), "a zone with weight zero is ignored");

@@ -287,7 +287,7 @@ mod tests {
         let minute = 60_000_000;
         let list = router.candidates(KeyHash(0), 0);
         let mut respond = |owners: &[NodeId], micros: u64, now: u64| {
-            for node in owners.iter() {
+            for node in owners {
                 router.on_outcome(*node, AttemptResult::Success(micros), now);
             }
             router.candidates(KeyHash(0), now)[0]
@@ -318,7 +318,7 @@ mod tests {
         let later = 5 * LATENCY_HALF_LIFE_US;
         router.on_outcome(list[2], AttemptResult::Success(1_000), 0);
         router.on_outcome(list[2], AttemptResult::Unknown, later);
-        for node in list[..2].iter() {
+        for node in &list[..2] {
             router.on_outcome(*node, AttemptResult::Success(1_000), later);
         }
         assert_eq!(router.candidates(KeyHash(0), later + FAILURE_BACKOFF_US), list);
@@ -334,7 +334,7 @@ mod tests {
         router.prefer_zone("near".to_owned());
         let all = router.candidates(KeyHash(0), 0);
         assert_eq!(all[0], NodeId(4));
-        for node in all.iter() {
+        for node in &all {
             router.on_outcome(*node, AttemptResult::Success(1_000), 0);
         }
         assert_eq!(router.candidates(KeyHash(0), 0)[0], NodeId(4));

@@ -137,7 +137,7 @@ impl ShardContext<'_> {
                 if is_match {
                     let (first, last) = map.leaf_range(partition, leaf);
                     run = Some((run.map_or(first.max(start), |(first, _)| first), last));
-                    rows = rows + count;
+                    rows += count;
                     gap = 0;
                 } else {
                     gap += count;

@@ -469,7 +469,7 @@ impl Client {
                 if matches!(error.code(), "too-many-siblings" | "precondition-failed") {
                     // After these errors, read the siblings first, then write with their context.
                     let first = self.required_ops.front().map(|(number, _)| (*number, OpKind::Read));
-                    for goal in first {
+                    if let Some(goal) = first {
                         self.required_ops.push_front(goal);
                     }
                 }

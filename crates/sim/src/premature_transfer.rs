@@ -52,7 +52,7 @@ pub fn check_premature_drop() -> Option<&'static str> {
     let mut nodes = Scenario::new(6).with_write_quorum(1);
     let (old, new) = nodes.owners_and_others();
     let absent = old[2];
-    for to in old[..2].iter() {
+    for to in &old[..2] {
         nodes.hold("Write", absent, *to);
     }
     let put = nodes.put(absent, "key", b"", 1);

@@ -132,16 +132,16 @@ fn lww_delete_outlives_hints_on_fallbacks() {
     for is_exchange_blocked in [false, true] {
         let mut cluster = Scenario::last_write_wins(5);
         let (owners, fallbacks) = cluster.owners_and_others();
-        for owner in owners.iter() {
+        for owner in &owners {
             cluster.crash(*owner);
         }
         cluster.wait(10_000_000);
         let put = cluster.put(fallbacks[0], "key", b"", 1);
         cluster.wait_for_put(put).expect("two fallbacks accept the write");
-        for fallback in fallbacks.iter() {
+        for fallback in &fallbacks {
             cluster.crash(*fallback);
         }
-        for owner in owners.iter() {
+        for owner in &owners {
             cluster.start(*owner);
         }
         cluster.wait(10_000_000);
@@ -153,7 +153,7 @@ fn lww_delete_outlives_hints_on_fallbacks() {
                 cluster.hold("Roots", from, to);
             }
         }
-        for fallback in fallbacks.iter() {
+        for fallback in &fallbacks {
             cluster.start(*fallback);
         }
         cluster.wait(120_000_000);
@@ -427,7 +427,7 @@ fn second_attempt_of_slow_forward_succeeds() {
     cluster.wait(1_200_000);
     assert_eq!(cluster.release(), 1);
     // Only the first owner can complete the put.
-    for owner in owners[1..].iter() {
+    for owner in &owners[1..] {
         cluster.hold("Forward", others[0], *owner);
     }
     assert_eq!(cluster.wait_for_replies(put), replied(1));

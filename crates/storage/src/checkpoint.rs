@@ -190,7 +190,7 @@ impl Checkpointer {
             Ok(true) => self.throttle(started_at.elapsed()),
             Ok(false) => {
                 let mut buffer = self.shared.buffer();
-                for builder in self.filter_builder.take() {
+                if let Some(builder) = self.filter_builder.take() {
                     builder.finish(&mut buffer);
                 }
             }
@@ -458,7 +458,7 @@ impl Checkpointer {
         // If this fails, the manifest may refer to either engine, so both must stay.
         paths.iter().try_for_each(|path| persist_temp(path)).map_err(CheckpointError::ReplaceManifest)?;
         self.emit(Event::ManifestWritten);
-        for copied in copied {
+        if let Some(copied) = copied {
             self.switch_engine(copied);
         }
         Ok(())

@@ -108,7 +108,7 @@ pub(crate) fn verify(
         for hash in pending.keys().filter_map(RowKey::filter_hash) {
             known.add(hash, false);
         }
-        for (hash, is_chunked) in found.hashes.iter() {
+        for (hash, is_chunked) in &found.hashes {
             known.add(*hash, *is_chunked);
         }
         buffer.filters.finish_rebuild(known);

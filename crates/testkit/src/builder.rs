@@ -118,7 +118,7 @@ impl Builder {
         cluster.issue_client_certificate()?;
         if self.access == Access::TlsAndUsers {
             let ca = TrustedCa::read(&cluster.ca_file())?;
-            for node in cluster.nodes.iter_mut() {
+            for node in &mut cluster.nodes {
                 node.set_credentials(Some(ca.clone()), None);
             }
         }

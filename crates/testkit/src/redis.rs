@@ -7,7 +7,7 @@ use std::sync::Barrier;
 use anyhow::{Context, ensure};
 
 use crate::http::{HttpClient, JSON};
-use crate::{Endpoint, Stream, TestCluster};
+use crate::{Endpoint, Stream};
 
 /// A RESP reply with its type byte. The elements of a map alternate between keys and values.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]

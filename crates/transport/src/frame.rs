@@ -216,7 +216,7 @@ mod tests {
     fn decoder_reassembles_frames_from_any_chunk_size() {
         let mut bytes = Vec::new();
         let sent = [frame(b""), frame(b"hello"), Frame::control(Kind::Ping, 9)];
-        for frame in sent.iter() {
+        for frame in &sent {
             frame.encode(&mut bytes);
         }
         for size in 1..bytes.len() {

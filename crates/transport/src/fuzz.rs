@@ -9,7 +9,7 @@ pub fn frames(input: &[u8]) {
     let mut out = Vec::new();
     let piece = usize::from(input.first().copied().unwrap_or(0)) + 1;
     let is_valid = input.chunks(piece).all(|piece| decoder.feed(piece, &mut frames).is_ok());
-    for frame in frames.iter() {
+    for frame in &frames {
         frame.encode(&mut out);
     }
     assert!(!is_valid || input.starts_with(&out));

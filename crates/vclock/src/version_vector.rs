@@ -71,7 +71,7 @@ impl VersionVector {
     pub fn join(&mut self, other: &Self) {
         if other.entries.iter().all(|&(actor, _)| self.position(actor).is_ok()) {
             // Fast path: there are usually no new actors to insert.
-            for &(actor, counter) in other.entries.iter() {
+            for &(actor, counter) in &other.entries {
                 self.advance(actor, counter);
             }
             return;

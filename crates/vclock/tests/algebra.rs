@@ -178,12 +178,12 @@ proptest! {
 
     #[test]
     fn decoders_do_not_panic_on_arbitrary_bytes(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
-        for decoded in Context::decode(&mut bytes.as_slice()).iter() {
+        if let Ok(decoded) = &Context::decode(&mut bytes.as_slice()) {
             let mut reencoded = Vec::new();
             decoded.encode(&mut reencoded);
             prop_assert_eq!(&reencoded[..], &bytes[..reencoded.len()]);
         }
-        for decoded in SeenSet::decode(&mut bytes.as_slice()).iter() {
+        if let Ok(decoded) = &SeenSet::decode(&mut bytes.as_slice()) {
             let mut reencoded = Vec::new();
             decoded.encode(&mut reencoded);
             prop_assert_eq!(&reencoded[..], &bytes[..reencoded.len()]);

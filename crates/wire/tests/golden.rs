@@ -579,7 +579,6 @@ fn put_errors() -> Vec<PutError> {
     ]
 }
 
-#[expect(clippy::too_many_lines, reason = "a table with one example per message")]
 fn client_messages() -> Vec<ClientMessage> {
     let members: Vec<_> = (1..=3).map(|id| Member::new(NodeId(id))).collect();
     let request = PlanRequest::new(&members, 3, 1);

@@ -81,7 +81,7 @@ pub fn run(args: &Args) -> anyhow::Result<()> {
     }
     make(args, &targets, &artifacts)?;
     test::check_contents(&artifacts, &targets)?;
-    for name in names(&artifacts)?.iter() {
+    for name in &names(&artifacts)? {
         println!("{}", artifacts.join(name).display());
     }
     Ok(())

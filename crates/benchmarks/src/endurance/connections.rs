@@ -225,7 +225,7 @@ impl<'a> Connections<'a> {
             Err(error) => Failure::from_io(&error),
         };
         self.http = None;
-        self.http_node = self.http_node + 1;
+        self.http_node += 1;
         Err(failure)
     }
 }

@@ -203,10 +203,10 @@ pub(super) fn table(record: &Record) -> String {
     let mut duration = Duration::ZERO;
     for (Period { results, .. }, span) in spans(record).filter(|(period, _)| period.name == NO_EVENT) {
         rest.latencies += &results.latencies;
-        rest.reconnected = rest.reconnected + results.reconnected;
-        rest.wrong = rest.wrong + results.wrong;
-        rest.rejected = rest.rejected + results.rejected;
-        rest.unknown = rest.unknown + results.unknown;
+        rest.reconnected += results.reconnected;
+        rest.wrong += results.wrong;
+        rest.rejected += results.rejected;
+        rest.unknown += results.unknown;
         duration += span.end - span.start;
     }
     add(String::new(), "None", duration, &rest);

@@ -44,7 +44,7 @@ fn render(status: &RecoveryStatus, is_dry_run: bool) -> String {
         false => format!("{partitions} on this node became quorum-eligible. This abandoned"),
     };
     output += " the writes that only this node had; the other nodes restore the rest. Affected partitions:\n";
-    for group in status.groups.iter() {
+    for group in &status.groups {
         output += &render_group(group);
     }
     output

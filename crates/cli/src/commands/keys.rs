@@ -88,7 +88,7 @@ fn print_pages(args: &KeysArgs, client: &HttpClient, path: &str) -> anyhow::Resu
             get(client, format!("{path}&reverse={}&limit={limit}{from}", args.reverse))?;
         let render = |item: &Item| item.lines(&printable_name(&item.key), args.values);
         write_stdout(items.iter().map(render).collect::<String>().as_bytes())?;
-        count = count + items.len();
+        count += items.len();
         after = next;
         match &after {
             Some(_) if count < max_keys => continue,

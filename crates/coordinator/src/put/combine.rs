@@ -203,7 +203,7 @@ impl Coordinator {
                     .waiting
                     .insert(cx, deadline, memory, WaitingPut { put_id, put, is_separate: false })
                     .id();
-                for queue in queues.queues.get_mut(&hashed_key.key) {
+                if let Some(queue) = queues.queues.get_mut(&hashed_key.key) {
                     queue.ids.push_back(id);
                 }
             }

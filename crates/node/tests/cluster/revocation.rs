@@ -114,7 +114,7 @@ fn revoke_secret(cluster: &TestCluster, command: &str, is_immediate: bool) -> an
     let mut attacks = (0..3).map(|at| Attack::start(cluster, at)).collect::<anyhow::Result<Vec<_>>>()?;
     cluster.admin(0, &Vec::from_iter(format!("user {command}").replace("FILE", &file).split(' ')))?;
     if is_immediate {
-        for attack in attacks.iter_mut() {
+        for attack in &mut attacks {
             attack.finish_writes();
         }
     }

@@ -505,7 +505,7 @@ impl<'a> Encoder<'a> {
             }
         }
         let mut encoder = Self { form, writers, out, offsets: Vec::new() };
-        for element in key_elements.iter() {
+        for element in key_elements {
             encoder.put_element(element);
         }
         encoder
@@ -540,7 +540,7 @@ impl<'a> Encoder<'a> {
     pub(crate) fn put_entry(&mut self, name: &[u8], elements: &[Element]) {
         self.start_entry();
         put_bytes(&mut self.out, name);
-        for element in elements.iter() {
+        for element in elements {
             self.put_element(element);
         }
     }

@@ -520,7 +520,7 @@ impl CrdtState {
         }
         self.decode_all();
         self.cleared_before = self.cleared_before.min(WriteOrigin::first_at(to.prev()));
-        for writer in self.writers.iter_mut() {
+        for writer in &mut self.writers {
             writer.observed = writer.observed.min(to);
         }
         for Element { origin, anchor, value } in

@@ -172,13 +172,13 @@ impl AntiEntropy {
     /// Restarts all exchanges after a partition split, which invalidates their state and requests.
     pub fn reset_after_split(&mut self, local: &mut ShardContext<'_>) {
         let peers = local.cluster.peers.connected();
-        for peer in peers.iter() {
+        for peer in &peers {
             self.on_peer_down(local, *peer);
         }
         self.retirement = ActorRetirement::default();
         self.recovery = RecoveryProgress::default();
         self.transfers = PartitionTransfers::default();
-        for peer in peers.iter() {
+        for peer in &peers {
             self.on_peer_up(local, *peer);
         }
     }
@@ -346,7 +346,7 @@ impl AntiEntropy {
                 continue;
             }
             let sync = exchange.full_syncs.get_mut(&seen.partition);
-            for sync in sync {
+            if let Some(sync) = sync {
                 sync.on_seen(seen, reply, differing.contains(&seen.partition));
             }
         }
@@ -386,7 +386,7 @@ impl AntiEntropy {
         let (true, Some(exchange)) = (peer.on_reply(id).is_some(), &mut peer.exchange) else { return };
         for PartitionLeaves { partition, disk_id, leaves: theirs } in &reply.leaves {
             let mut sync = exchange.full_syncs.get_mut(partition);
-            for sync in sync.iter_mut() {
+            if let Some(sync) = &mut sync {
                 sync.on_disk_id(*disk_id);
             }
             if !local.store.owns(*partition) {
@@ -410,7 +410,7 @@ impl AntiEntropy {
                 exchange.partitions.push_front(*partition);
                 continue;
             };
-            for sync in sync.iter_mut() {
+            if let Some(sync) = &mut sync {
                 sync.on_leaves(leaves.len());
             }
             for (leaf, ours, theirs) in leaves {
@@ -535,7 +535,7 @@ impl AntiEntropy {
             return debug_panic!("a request has outlived its comparison");
         };
         local.observe_epoch(from, comparison.range.partition, reply.header.epoch);
-        for sync in full_syncs.get_mut(&comparison.range.partition) {
+        if let Some(sync) = full_syncs.get_mut(&comparison.range.partition) {
             sync.on_disk_id(reply.header.disk_id);
         }
         if reply.header.status == ReplicaStatus::DiskError {
@@ -602,10 +602,8 @@ impl AntiEntropy {
         let has_both =
             reply.object.is_empty() || comparison.merge(local, number, &hashed_key.key, &reply.object, false);
         comparison.bytes += reply.object.len() as u64;
-        if !is_final {
-            for peer in self.peers.get_mut(&from) {
-                peer.on_repair_rejected(local.cx.now.monotonic);
-            }
+        if !is_final && let Some(peer) = self.peers.get_mut(&from) {
+            peer.on_repair_rejected(local.cx.now.monotonic);
         }
         // The peer's version of a strict key replaces the local one, but only if that merge succeeds.
         let is_replaced = hashed_key.key.is_strict() && !reply.object.is_empty();
@@ -685,7 +683,7 @@ impl AntiEntropy {
             local.cx.stats.anti_entropy_keys_repaired += keys;
         }
         let sync = exchange.full_syncs.get_mut(&range.partition);
-        for sync in sync {
+        if let Some(sync) = sync {
             sync.on_compared(range.leaves.len(), is_complete);
         }
         self.finish_full_syncs(local, peer);

@@ -44,7 +44,7 @@ fn put_acknowledged(harness: &mut Harness, put: ClientPut) -> Dot {
     harness.sent.clear();
     harness.put(1, put);
     let writes = harness.take_writes();
-    for (to, id, _) in writes.iter() {
+    for (to, id, _) in &writes {
         harness.acknowledge(*to, *id, ReplicaStatus::DoneSynced);
     }
     harness.commit_all();

@@ -118,7 +118,7 @@ pub(crate) fn without_owners() -> (Harness, Key, Vec<NodeId>) {
     let key = harness.foreign_key();
     let owners = harness.owners_of(&key);
     let others: Vec<_> = (2..=8).map(NodeId).filter(|node| !owners.contains(node)).collect();
-    for node in others.iter() {
+    for node in &others {
         harness.step(Input::PeerUp(*node));
     }
     (harness, key, others)
@@ -333,7 +333,7 @@ impl Harness {
         let sequence = heartbeat.log_position.sequence + more;
         let boot = heartbeat.boot;
         let mut bytes = b"standing".to_vec();
-        for number in [LOCAL_ID.0, timeline, sequence, boot].iter() {
+        for number in &[LOCAL_ID.0, timeline, sequence, boot] {
             bytes.extend(number.to_le_bytes());
         }
         SignedPosition {

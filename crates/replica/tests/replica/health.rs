@@ -305,7 +305,7 @@ fn minority_serves_clients_only_with_quorums_of_database() {
         let mut harness = start_with_layout(layout, StoredState::default());
         harness.verify_startup();
         harness.connect();
-        for node in lost.iter() {
+        for node in lost {
             harness.step(Input::PeerDown(NodeId(*node)));
         }
         harness

@@ -115,7 +115,7 @@ fn returning_owner_keeps_own_version_in_fallback_put() {
         harness.commit_all();
     }
     // The owners are down, so this node acts as fallback.
-    for owner in to.iter() {
+    for owner in &to {
         harness.step(Input::PeerDown(*owner));
     }
     harness.blocked_keys = vec![key()];

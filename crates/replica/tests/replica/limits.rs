@@ -175,7 +175,7 @@ fn recovery_budget_applies_per_space_shortage() {
     let mut harness = with_lost_disk(3);
     harness.step(Input::HostStatus(HostStatus { disk_free_bytes: 64, ..HostStatus::default() }));
     let mut is_stored = |actor, pressures: &[DiskPressure]| {
-        for pressure in pressures.iter() {
+        for pressure in pressures {
             harness.step(Input::DiskPressure(*pressure));
         }
         let dot = Dot::new(Actor(actor), 1);

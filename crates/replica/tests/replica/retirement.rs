@@ -266,7 +266,7 @@ fn after_retirement() -> (Harness, Key, SeenSet) {
 /// Returns an object with the versions `dots`, whose context also covers [`OLD`].
 fn replacing_old(dots: &[Dot]) -> Object {
     let mut object = value(OLD).filter_versions(|_| false);
-    for dot in dots.iter() {
+    for dot in dots {
         object.merge(&value(*dot));
     }
     object
@@ -413,7 +413,7 @@ fn node_restored_from_snapshot_never_reuses_dots() {
     harness.sent.clear();
     harness.put(1, client_put("v"));
     let writes = harness.take_writes();
-    for (to, id, _) in writes.iter() {
+    for (to, id, _) in &writes {
         harness.acknowledge(*to, *id, ReplicaStatus::DoneSynced);
     }
     harness.commit_all();
@@ -432,7 +432,7 @@ fn node_restored_from_snapshot_never_reuses_dots() {
     let writes = harness.take_writes();
     let again = writes[0].2.dot;
     // Reply as real owners would: they have seen the dot and no longer store it.
-    for (to, id, _) in writes.iter() {
+    for (to, id, _) in &writes {
         harness.acknowledge(*to, *id, ReplicaStatus::Superseded);
     }
     harness.commit_all();

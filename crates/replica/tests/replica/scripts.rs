@@ -55,7 +55,7 @@ impl Harness {
     fn replicate(&mut self) -> usize {
         let writes = self.take_writes();
         self.commit_all();
-        for (to, id, _) in writes.iter() {
+        for (to, id, _) in &writes {
             self.acknowledge(*to, *id, ReplicaStatus::DoneSynced);
         }
         self.step(Input::Timer);

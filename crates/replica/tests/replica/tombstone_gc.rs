@@ -50,7 +50,7 @@ impl Harness {
         self.sent.clear();
         self.put(1, put);
         let mut writes = self.take_writes();
-        for (to, id, _) in writes.iter() {
+        for (to, id, _) in &writes {
             self.acknowledge(*to, *id, ReplicaStatus::DoneSynced);
         }
         self.commit_all();
@@ -338,8 +338,8 @@ fn dead_actor_with_missing_dots_is_retired() {
             PeerMessage::RetireActors(RetireActors { actors, commit, .. }) => {
                 assert_eq!(*actors, [dead.actor]);
                 assert!(harness.has_row() || commits >= 6, "a write of the actor may still be in flight");
-                prepares = prepares + u32::from(!commit);
-                commits = commits + u32::from(*commit);
+                prepares += u32::from(!commit);
+                commits += u32::from(*commit);
                 // At first, C still has a pending handoff.
                 let active = Vec::new();
                 let has_pending_handoff = *commit && to == C && commits < 6;

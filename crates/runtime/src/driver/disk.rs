@@ -123,7 +123,7 @@ pub(super) fn hooks(commits: Arc<Commits>) -> Hooks {
                 // Set the flag before logging: if the log is on the same disk, logging may fail too.
                 commits.has_failed.store(true, Ordering::Release);
                 tracing::error!(%error, "a commit failed");
-                for shard in commits.shards.iter() {
+                for shard in &commits.shards {
                     shard.changed.notify_one();
                 }
             }

@@ -173,7 +173,7 @@ impl MainWorker {
         }
         if !self.targets.contains_key(&node) {
             let target = watch::Sender::new(Target::default());
-            for manager in self.connection_manager.iter_mut() {
+            if let Some(manager) = &mut self.connection_manager {
                 manager.keep_connected(node, &target);
             }
             self.targets.insert(node, target);
@@ -315,7 +315,7 @@ impl MainWorker {
         let members = peers.layout.members().iter().map(|member| member.id);
         let others: Vec<_> = members.filter(|id| *id != self.worker.replica.id()).collect();
         self.worker.shared.pubsub.tick(&others);
-        for manager in self.connection_manager.iter_mut() {
+        if let Some(manager) = &mut self.connection_manager {
             manager.renew_connections(peers);
         }
         let revoked = self.clients.values().filter(|client| peers.layout.is_removed(client.role_id()));

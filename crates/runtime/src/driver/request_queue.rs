@@ -71,7 +71,9 @@ pub(super) fn attach_thread(index: usize) {
     WORKER.set(Some((index, queue)));
     tokio::spawn(async move {
         while receiver.recv_many(&mut batch, usize::MAX).await > 0 {
-            batch.drain(..).for_each(deliver);
+            for response in batch.drain(..) {
+                deliver(response);
+            }
         }
     });
 }

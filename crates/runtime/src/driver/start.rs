@@ -479,7 +479,7 @@ pub(super) async fn drive(
         renewals: BTreeMap::new(),
         peer_count: Arc::default(),
     };
-    for (peer, target) in main_worker.targets.iter() {
+    for (peer, target) in &main_worker.targets {
         manager.keep_connected(*peer, target);
     }
     main_worker.connection_manager = Some(manager);

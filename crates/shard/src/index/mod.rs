@@ -140,7 +140,7 @@ impl ShardIndexes {
         let is_kept = |(number, _): &(u64, IndexSize)| builds.iter().any(|build| build.number == *number);
         for Slice { record, .. } in self.slices.values_mut() {
             record.finished.retain(is_kept);
-            for pass in record.pass.iter_mut() {
+            if let Some(pass) = &mut record.pass {
                 pass.builds.retain(is_kept);
             }
         }

@@ -110,7 +110,7 @@ impl ShardStore {
         changed: &[PartitionId],
     ) -> Vec<BatchOp> {
         let local_id = cx.local_id();
-        for partition in changed.iter() {
+        for partition in changed {
             self.hints.remove_actor(*partition);
         }
         let mut rows = self.split(cx, layout);

@@ -91,7 +91,7 @@ impl Cluster {
         for other in &clone_peers {
             self.block_between(node, *other);
         }
-        for other in original_peers.iter() {
+        for other in &original_peers {
             self.block_between(clone, *other);
         }
         // Each process votes without knowing the votes of the other, like a node after an undetected rollback.

@@ -244,7 +244,7 @@ impl Cluster {
     /// Heals all simulated faults that can be healed, waits for in-flight requests, and runs the end-of-run
     /// checks, including replica convergence.
     pub(super) fn heal_all(&mut self) {
-        for client in self.clients.iter_mut() {
+        for client in &mut self.clients {
             client.required_ops.clear();
         }
         // Allow only one data loss per run, because a write stored on two owners is legitimately lost with

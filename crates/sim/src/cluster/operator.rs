@@ -60,7 +60,7 @@ impl Cluster {
         if !self.wait_until_healthy() {
             return;
         }
-        for node in nodes.iter() {
+        for node in &nodes {
             self.nodes[*node].disk.take_snapshot();
         }
         let first = nodes.iter().map(|node| (*node, None));
@@ -87,7 +87,7 @@ impl Cluster {
                 )));
             }
         }
-        for client in self.clients.iter_mut() {
+        for client in &mut self.clients {
             client.required_ops.clear();
         }
     }

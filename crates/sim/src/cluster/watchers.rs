@@ -270,7 +270,7 @@ impl Cluster {
         let mut keys = [DEFAULT_TYPE, LWW_TYPE, REDIS_TYPE, STRICT_TYPE, GROUPED_TYPE]
             .map(|bucket_type| key(bucket_type, "1"))
             .to_vec();
-        for key in keys.iter() {
+        for key in &keys {
             cluster.add_watcher(key.clone(), None);
         }
         cluster

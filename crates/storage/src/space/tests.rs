@@ -111,8 +111,8 @@ impl Disk {
         {
             return false;
         }
-        self.log = self.log + bytes;
-        self.buffered = self.buffered + bytes;
+        self.log += bytes;
+        self.buffered += bytes;
         self.stored = match write {
             Write::Add => self.stored + bytes,
             Write::Overwrite => self.stored,
@@ -131,7 +131,7 @@ impl Disk {
             self.engine += std::mem::take(&mut self.buffered);
             self.log = 0;
             self.live = self.stored;
-            self.tables = self.tables + 1;
+            self.tables += 1;
         }
     }
 
@@ -269,7 +269,7 @@ fn freeing_space_ends_every_state() {
             disk.restart_often();
         }
         disk.foreign = 0;
-        disk.size = 2 * disk.size;
+        disk.size *= 2;
         disk.settle();
         assert_eq!(disk.pressure(), DiskPressure::Normal, "{disk:?}");
     });

@@ -261,8 +261,8 @@ fn query_pending(node: &HttpClient) -> anyhow::Result<usize> {
     let mut items = page.items.len();
     while let Some(next) = &page.next {
         page = node.index_page(&format!("{path}&after={next}"))?;
-        pages = pages + 1;
-        items = items + page.items.len();
+        pages += 1;
+        items += page.items.len();
     }
     ensure!(items == STILL_PENDING, "{items} documents are pending instead of {STILL_PENDING}");
     Ok(pages)

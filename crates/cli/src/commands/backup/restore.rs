@@ -181,7 +181,7 @@ impl Target {
         let response = successful(with_retries(&self.client, PATIENCE, &request)?)?;
         let RestoreResponse { keys, rejected } = parse_json(&response.body)?;
         batch.totals.add(Totals { outcomes: keys, rejected: rejected.len() as u64, ..Totals::default() });
-        for RejectedKey { key, reason } in rejected.iter() {
+        for RejectedKey { key, reason } in &rejected {
             print_stderr(&format!("gramme: {key}: {reason}"));
         }
         Ok(())

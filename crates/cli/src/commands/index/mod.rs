@@ -152,7 +152,7 @@ fn list(client: &HttpClient, args: &ListIndexesArgs) -> anyhow::Result<()> {
         Ok(())
     } else {
         write_stdout(render(&response.indexes).as_bytes())?;
-        for index in response.indexes.iter() {
+        for index in &response.indexes {
             warn_about_skipped_keys(client, index);
         }
         Ok(())

@@ -45,7 +45,7 @@ fn print_pages<V: DeserializeOwned>(
             (result, _) => result?,
         };
         write_stdout(items.iter().map(&render).collect::<anyhow::Result<String>>()?.as_bytes())?;
-        count = count + items.len();
+        count += items.len();
         after = next;
         match &after {
             Some(_) if count < max_items => continue,
