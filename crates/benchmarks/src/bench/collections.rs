@@ -11,7 +11,7 @@ use gramme_testkit::redis::{RawClient, concurrently};
 use serde_json::Value;
 use xtask::run::markdown;
 
-use super::common::{Sample, disk_traffic, loopback_bytes, median, ratio, take_turns, wait_until_idle};
+use super::common::{Sample, disk_bytes_written, loopback_bytes, median, ratio, take_turns, wait_until_idle};
 use super::load::{ClosedLoop, Connections, Request};
 use super::servers::{Cluster, Kind, Program};
 
@@ -249,7 +249,7 @@ fn disk_bytes_per_write(cluster: &Cluster) -> anyhow::Result<f64> {
     let count = HASH_WRITE_RATE * HASH_WRITE_SECONDS;
     let written_bytes = || {
         wait_until_idle(&processes)?;
-        anyhow::Ok(disk_traffic(processes[0])?.written_bytes)
+        disk_bytes_written(processes[0])
     };
     let next = |number| {
         let words = format!("HSET hash{} NAME NUMBER", rand::random_range(0..HASHES));

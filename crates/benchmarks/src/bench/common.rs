@@ -128,19 +128,11 @@ pub(super) fn loopback_bytes() -> anyhow::Result<u64> {
     Ok(bytes.context("/proc/net/dev has no loopback interface")?.parse()?)
 }
 
-/// The bytes that a process has read from and written to storage devices.
-pub(super) struct DiskTraffic {
-    pub(super) read_bytes: u64,
-    pub(super) written_bytes: u64,
-}
-
-pub(super) fn disk_traffic(process: u32) -> anyhow::Result<DiskTraffic> {
+/// Returns the bytes that a process has written to storage devices.
+pub(super) fn disk_bytes_written(process: u32) -> anyhow::Result<u64> {
     let io = fs::read_to_string(format!("/proc/{process}/io"))?;
-    let counter = |name: &str| {
-        let bytes = io.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(": ")?.parse().ok());
-        bytes.with_context(|| format!("the process I/O statistics have no {name}"))
-    };
-    Ok(DiskTraffic { read_bytes: counter("read_bytes")?, written_bytes: counter("write_bytes")? })
+    let bytes = io.lines().find_map(|line| line.strip_prefix("write_bytes: ")?.parse().ok());
+    bytes.context("the process I/O statistics have no write_bytes")
 }
 
 pub(super) fn median(mut samples: Vec<f64>) -> f64 {
