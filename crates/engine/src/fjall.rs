@@ -17,13 +17,15 @@ use bytes::Bytes;
 use fjall::compaction::Leveled;
 use fjall::{AbstractTree, Database, Keyspace, KeyspaceCreateOptions, LsmError, SeqNo};
 use gramme_log::raw::{create_private_dir, free_gradually, private_options, sync_directory};
-use lsm_tree::Table;
+use lsm_tree::merge::Merger;
+use lsm_tree::mvcc_stream::MvccStream;
+use lsm_tree::{Slice, Table};
 use parking_lot::{Mutex, RwLock};
 
 use super::fjall_files::{self, Replacements, TableList};
 use super::fjall_pacing::{Pacer, Turn, Writers};
 use super::fjall_rewrite::{are_adjacent_runs, drop_garbage, merge_runs};
-use super::{Engine, EngineError, EngineOp, EngineSizes, Fault, Supervisor, Usage};
+use super::{Engine, EngineError, EngineOp, EngineSizes, Fault, ScanRange, Supervisor, Usage, Visit};
 
 /// The number of level-0 tables at which writes fail. fjall cannot open a level that has 256 runs.
 const MAX_PENDING_TABLES: usize = 250;
@@ -229,24 +231,26 @@ impl Engine for FjallEngine {
         })
     }
 
-    fn range_rev(
-        &self,
-        from: &[u8],
-        to: &[u8],
-        visit: &mut dyn FnMut(&[u8], Bytes) -> bool,
-    ) -> Result<(), EngineError> {
-        self.with_rows("scan", |rows| visit_rows(rows.range(from..to).rev(), visit))
-    }
-
-    fn range(
-        &self,
-        from: &[u8],
-        to: Option<&[u8]>,
-        visit: &mut dyn FnMut(&[u8], Bytes) -> bool,
-    ) -> Result<(), EngineError> {
-        self.with_rows("scan", |rows| match to {
-            Some(to) => visit_rows(rows.range(from..to), visit),
-            None => visit_rows(rows.range(from..), visit),
+    fn scan(&self, range: ScanRange<'_>, visit: Visit<'_>) -> Result<(), EngineError> {
+        self.with_rows("scan", |rows| {
+            let version = rows.tree.current_version();
+            let (from, to) = range.bounds();
+            let mut sources = Vec::new();
+            for level in version.iter_levels() {
+                for run in level.iter() {
+                    let tables =
+                        run.iter().filter(|table| table.metadata.key_range.overlaps_with_bounds(&(from, to)));
+                    sources.push(
+                        tables.flat_map(|table| table.range((from.map(Slice::from), to.map(Slice::from)))),
+                    );
+                }
+            }
+            let mut rows = MvccStream::new(Merger::new(sources));
+            while let Some(row) = range.next(&mut rows).transpose()?
+                && visit(&row.key.user_key, (!row.is_tombstone()).then(|| Bytes::copy_from_slice(&row.value)))
+            {
+            }
+            Ok(())
         })
     }
 
@@ -379,19 +383,6 @@ fn ingest(rows: &Keyspace, ops: &[EngineOp]) -> fjall::Result<()> {
         }
     }
     run.finish()
-}
-
-fn visit_rows(
-    rows: impl Iterator<Item = fjall::Guard>,
-    visit: &mut dyn FnMut(&[u8], Bytes) -> bool,
-) -> fjall::Result<()> {
-    for row in rows {
-        let (key, value) = row.into_inner()?;
-        if !visit(&key, Bytes::copy_from_slice(&value)) {
-            break;
-        }
-    }
-    Ok(())
 }
 
 /// Classifies an I/O error of fjall.

@@ -15,6 +15,7 @@ mod memory;
 mod sled;
 
 use std::fmt;
+use std::ops::Bound;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
@@ -131,6 +132,29 @@ pub struct Allowance {
 /// A function that background work calls after each step, with the size of its unfinished files in bytes.
 pub type Supervisor = Arc<dyn Fn(u64) -> Allowance + Send + Sync>;
 
+/// The keys from `from` (inclusive) to `to` (exclusive), and the order in which to visit them.
+#[derive(Clone, Copy, Debug)]
+pub struct ScanRange<'a> {
+    pub from: &'a [u8],
+    /// `None` if the range is unbounded. Otherwise it must not be less than `from`.
+    pub to: Option<&'a [u8]>,
+    pub is_reversed: bool,
+}
+
+impl<'a> ScanRange<'a> {
+    fn bounds(self) -> (Bound<&'a [u8]>, Bound<&'a [u8]>) {
+        (Bound::Included(self.from), self.to.map_or(Bound::Unbounded, Bound::Excluded))
+    }
+
+    /// Takes the next item in scan order from an ascending sequence.
+    fn next<T>(self, items: &mut impl DoubleEndedIterator<Item = T>) -> Option<T> {
+        if self.is_reversed { items.next_back() } else { items.next() }
+    }
+}
+
+/// A function that receives a row's key, and its value unless it is deleted. Returns `false` to end the scan.
+pub type Visit<'a> = &'a mut dyn FnMut(&[u8], Option<Bytes>) -> bool;
+
 /// A storage engine: an ordered map from byte keys to byte values.
 ///
 /// Until `sync` has returned, a crash may undo any applied change. The log still contains those changes. Keys
@@ -173,20 +197,18 @@ pub trait Engine: Send + Sync + fmt::Debug {
         from: &[u8],
         to: Option<&[u8]>,
         visit: &mut dyn FnMut(&[u8], Bytes) -> bool,
-    ) -> Result<(), EngineError>;
+    ) -> Result<(), EngineError> {
+        let range = ScanRange { from, to, is_reversed: false };
+        self.scan(range, &mut |key, value| value.is_none_or(|value| visit(key, value)))
+    }
 
-    /// Visits the storage engine's rows from `from` (inclusive) to `to` (exclusive) in descending key order,
-    /// until `visit` returns `false`. `from` must be less than `to`.
+    /// Visits the rows of `range`, including the deleted ones that the engine has to step over, so that the caller can
+    /// limit the work.
     ///
     /// # Errors
     ///
     /// Returns [`EngineError`] if a read fails. The rows that were already visited are valid.
-    fn range_rev(
-        &self,
-        from: &[u8],
-        to: &[u8],
-        visit: &mut dyn FnMut(&[u8], Bytes) -> bool,
-    ) -> Result<(), EngineError>;
+    fn scan(&self, range: ScanRange<'_>, visit: Visit<'_>) -> Result<(), EngineError>;
 
     /// Makes all applied changes durable.
     ///

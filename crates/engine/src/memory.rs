@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use parking_lot::RwLock;
 
-use super::{Engine, EngineError, EngineOp};
+use super::{Engine, EngineError, EngineOp, ScanRange, Visit};
 
 /// A non-persistent engine that keeps its rows in an ordered map behind a lock.
 #[derive(Debug, Default)]
@@ -33,30 +33,12 @@ impl Engine for MemoryEngine {
         Ok(())
     }
 
-    fn range_rev(
-        &self,
-        from: &[u8],
-        to: &[u8],
-        visit: &mut dyn FnMut(&[u8], Bytes) -> bool,
-    ) -> Result<(), EngineError> {
+    fn scan(&self, range: ScanRange<'_>, visit: Visit<'_>) -> Result<(), EngineError> {
         let rows = self.rows.read();
-        rows.range(from.to_vec()..to.to_vec()).rev().all(|(key, value)| visit(key, value.clone()));
-        Ok(())
-    }
-
-    fn range(
-        &self,
-        from: &[u8],
-        to: Option<&[u8]>,
-        visit: &mut dyn FnMut(&[u8], Bytes) -> bool,
-    ) -> Result<(), EngineError> {
-        let rows = self.rows.read();
-        let rows = rows.range(from.to_vec()..);
-        for (key, value) in rows.take_while(|(key, _)| to.is_none_or(|to| key.as_slice() < to)) {
-            if !visit(key, value.clone()) {
-                break;
-            }
-        }
+        let mut rows = rows.range::<[u8], _>(range.bounds());
+        while let Some((key, value)) = range.next(&mut rows)
+            && visit(key, Some(value.clone()))
+        {}
         Ok(())
     }
 

@@ -15,7 +15,7 @@ use std::{fs, io, thread};
 
 use bytes::Bytes;
 
-use super::{Engine, EngineError, EngineOp, Fault};
+use super::{Engine, EngineError, EngineOp, Fault, ScanRange, Visit};
 
 /// The size of sled's log segments, chosen so that no page exceeds a quarter of a segment.
 ///
@@ -83,34 +83,11 @@ impl Engine for SledEngine {
         catch_panic("write", || self.db.apply_batch(batch))
     }
 
-    fn range_rev(
-        &self,
-        from: &[u8],
-        to: &[u8],
-        visit: &mut dyn FnMut(&[u8], Bytes) -> bool,
-    ) -> Result<(), EngineError> {
-        let mut rows = self.db.range(from..to);
-        while let Some((key, value)) = catch_panic("scan", || rows.next_back().transpose())?
-            && visit(&key, Bytes::copy_from_slice(&value))
+    fn scan(&self, range: ScanRange<'_>, visit: Visit<'_>) -> Result<(), EngineError> {
+        let mut rows = self.db.range::<&[u8], _>(range.bounds());
+        while let Some((key, value)) = catch_panic("scan", || range.next(&mut rows).transpose())?
+            && visit(&key, Some(Bytes::copy_from_slice(&value)))
         {}
-        Ok(())
-    }
-
-    fn range(
-        &self,
-        from: &[u8],
-        to: Option<&[u8]>,
-        visit: &mut dyn FnMut(&[u8], Bytes) -> bool,
-    ) -> Result<(), EngineError> {
-        let mut rows = match to {
-            Some(to) => self.db.range(from..to),
-            None => self.db.range(from..),
-        };
-        while let Some((key, value)) = catch_panic("scan", || rows.next().transpose())? {
-            if !visit(&key, Bytes::copy_from_slice(&value)) {
-                break;
-            }
-        }
         Ok(())
     }
 

@@ -227,15 +227,13 @@ fn after_backoff(started_at: Instant) -> Instant {
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
-    use gramme_engine::{Engine, EngineOp, Usage};
+    use gramme_engine::{Engine, EngineOp, ScanRange, Usage, Visit};
 
     use super::*;
     use crate::buffer::Buffer;
     use crate::directory::Directory;
     use crate::events::{DiskPressure, Hooks};
     use crate::options::Options;
-
-    type Visit<'a> = &'a mut dyn FnMut(&[u8], Bytes) -> bool;
 
     /// An engine with two tables that are larger than the disk. A step of a pass fails with the fault, if there is one.
     #[derive(Debug)]
@@ -254,11 +252,7 @@ mod tests {
             Ok(())
         }
 
-        fn range(&self, _: &[u8], _: Option<&[u8]>, _: Visit<'_>) -> Result<(), EngineError> {
-            Ok(())
-        }
-
-        fn range_rev(&self, _: &[u8], _: &[u8], _: Visit<'_>) -> Result<(), EngineError> {
+        fn scan(&self, _: ScanRange<'_>, _: Visit<'_>) -> Result<(), EngineError> {
             Ok(())
         }
 

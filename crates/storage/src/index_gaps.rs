@@ -20,7 +20,7 @@ use crate::batch::RowKey;
 use crate::index_scan::{IndexRange, successor};
 
 /// The scan time from which a range is worth recording. Skipping it costs a seek in the engine.
-pub(crate) const MIN_GAP_COST: Duration = Duration::from_micros(200);
+pub(crate) const MIN_GAP_COST: Duration = Duration::from_micros(50);
 /// The smallest difference between two priorities.
 const TICK: Duration = Duration::from_nanos(1);
 const MAX_GAPS: usize = 4_096;

@@ -12,6 +12,7 @@ use std::ops::Bound;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use gramme_engine::ScanRange;
 
 use crate::batch::{Namespace, RowKey};
 use crate::error::ReadError;
@@ -23,8 +24,10 @@ use crate::shared::Shared;
 
 /// The maximum number of rows that are copied from a memtable while the buffer is locked.
 const MAX_CHUNK_ROWS: usize = 1_024;
-/// The approximate time that a scan spends on one deleted row in the buffer.
-const BUFFERED_ROW_COST: Duration = Duration::from_nanos(400);
+/// The approximate time that a scan spends on one deleted row.
+const DELETED_ROW_COST: Duration = Duration::from_nanos(400);
+/// The number of rows that the engine steps over between two checks of the deadline.
+const ROWS_PER_CHECK: u64 = 256;
 /// The total size of the keys at which a page ends.
 const PAGE_BYTES: usize = 256 << 10;
 
@@ -87,7 +90,7 @@ pub(crate) fn page(
     // One further row shows whether the page is the last.
     let mut chunk_rows = MAX_CHUNK_ROWS.min(limit + 1);
     while let Some(mut chunk) = Chunk::start(shared, &rest, chunk_rows) {
-        for name in chunk.read(limit + 1 - page.rows.len())? {
+        for name in chunk.read(limit + 1 - page.rows.len(), deadline)? {
             if page.rows.len() == limit || bytes >= PAGE_BYTES {
                 page.next = page.rows.last().map(|(last, _)| last.clone());
                 return Ok(page);
@@ -95,11 +98,11 @@ pub(crate) fn page(
             bytes += name.key.len();
             page.rows.push((name, Bytes::new()));
         }
-        if deadline.is_some_and(|deadline| deadline <= Instant::now()) {
+        if has_passed(deadline) {
             let found = page.rows.last().map(|(name, _)| name);
             let buffered = chunk.buffered.last().map(|(name, _)| name);
-            page.next =
-                found.into_iter().chain(buffered).max_by(|one, other| range.order(one, other)).cloned();
+            let visited = found.into_iter().chain(buffered).chain(&chunk.stopped_at);
+            page.next = visited.max_by(|one, other| range.order(one, other)).cloned();
             if page.next.is_some() {
                 break;
             }
@@ -110,6 +113,10 @@ pub(crate) fn page(
     Ok(page)
 }
 
+fn has_passed(deadline: Option<Instant>) -> bool {
+    deadline.is_some_and(|deadline| deadline <= Instant::now())
+}
+
 /// The scan of one chunk. Dropping it records the gaps that it has found.
 struct Chunk<'a> {
     shared: &'a Shared,
@@ -118,12 +125,14 @@ struct Chunk<'a> {
     /// All buffered rows of the range in scan order, including deleted ones.
     buffered: Vec<(RowKey, BufferedRow)>,
     empty: Vec<EmptyRange>,
+    /// The last row that the engine has visited, if it has not reached the end of the range.
+    stopped_at: Option<RowKey>,
 }
 
 /// The first rows of a chunk that only the engine has.
 struct StoredRows {
     names: Vec<RowKey>,
-    /// The time that the engine took to reach each row, and then the end.
+    /// The cost of the deleted rows before each row, and after the last one.
     costs: Vec<Duration>,
 }
 
@@ -143,15 +152,15 @@ impl<'a> Chunk<'a> {
         if let Some((last, _)) = buffered.get(max_buffered - 1) {
             range = range.through(last);
         }
-        Some(Self { shared, id, range, buffered, empty: Vec::new() })
+        Some(Self { shared, id, range, buffered, empty: Vec::new(), stopped_at: None })
     }
 
-    /// Returns the first rows of the chunk in scan order: all of them, or at least `wanted`.
-    fn read(&mut self, wanted: usize) -> Result<Vec<RowKey>, ReadError> {
-        let stored = self.read_engine(wanted)?;
-        if let Some(last) = stored.names.get(wanted - 1) {
+    /// Returns the rows of the chunk in scan order. The chunk ends early after `wanted` stored rows, or at the deadline.
+    fn read(&mut self, wanted: usize, deadline: Option<Instant>) -> Result<Vec<RowKey>, ReadError> {
+        let stored = self.read_engine(wanted, deadline)?;
+        if let Some(last) = &self.stopped_at {
             self.range = self.range.through(last);
-            self.buffered.retain(|(name, _)| self.range.order(name, last).is_lt());
+            self.buffered.retain(|(name, _)| self.range.order(name, last).is_le());
         }
         let mut names = stored.names.clone();
         for (name, row) in &self.buffered {
@@ -164,30 +173,35 @@ impl<'a> Chunk<'a> {
         Ok(names)
     }
 
-    fn read_engine(&self, limit: usize) -> Result<StoredRows, ReadError> {
+    fn read_engine(&mut self, limit: usize, deadline: Option<Instant>) -> Result<StoredRows, ReadError> {
         let mut stored = StoredRows { names: Vec::new(), costs: Vec::new() };
         let mut checked = Ok(());
-        let mut found_at = Instant::now();
-        let mut visit = |key: &[u8], header: Bytes| {
-            checked = rows::read_header(key, &header).map(drop);
-            if let Some(name) = RowKey::from_engine_key_in(Namespace::Index, key)
-                && self.buffered.binary_search_by(|(other, _)| self.range.order(other, &name)).is_err()
-            {
-                let now = Instant::now();
-                stored.names.push(name);
-                stored.costs.push(now - found_at);
-                found_at = now;
+        let mut cost = Duration::ZERO;
+        let mut visited = 0;
+        let mut visit = |key: &[u8], header: Option<Bytes>| {
+            if let Some(header) = header {
+                checked = rows::read_header(key, &header).map(drop);
+                if let Some(name) = RowKey::from_engine_key_in(Namespace::Index, key)
+                    && self.buffered.binary_search_by(|(other, _)| self.range.order(other, &name)).is_err()
+                {
+                    stored.names.push(name);
+                    stored.costs.push(std::mem::take(&mut cost));
+                }
+            } else {
+                cost += DELETED_ROW_COST;
             }
-            checked.is_ok() && stored.names.len() < limit
+            visited += 1;
+            if stored.names.len() == limit || visited % ROWS_PER_CHECK == 0 && has_passed(deadline) {
+                self.stopped_at = RowKey::from_engine_key_in(Namespace::Index, key);
+            }
+            checked.is_ok() && self.stopped_at.is_none()
         };
         let from = self.range.from.engine_key();
         let to = self.range.to.engine_key();
-        match self.range.is_reversed {
-            true => self.shared.engine().range_rev(&from, &to, &mut visit)?,
-            false => self.shared.engine().range(&from, Some(&to), &mut visit)?,
-        }
+        let range = ScanRange { from: &from, to: Some(&to), is_reversed: self.range.is_reversed };
+        self.shared.engine().scan(range, &mut visit)?;
         checked?;
-        stored.costs.push(found_at.elapsed());
+        stored.costs.push(cost);
         Ok(stored)
     }
 
@@ -201,7 +215,7 @@ impl<'a> Chunk<'a> {
             let is_before = |name: &RowKey| next.is_none_or(|next| self.range.order(name, next).is_lt());
             let buffered = self.buffered[passed..].partition_point(|(name, _)| is_before(name));
             let cost =
-                stored.costs[stored.names.partition_point(is_before)] + BUFFERED_ROW_COST * buffered as u32;
+                stored.costs[stored.names.partition_point(is_before)] + DELETED_ROW_COST * buffered as u32;
             if cost >= MIN_GAP_COST || previous.is_none() || next.is_none() {
                 let mut range = self.range.clone();
                 if let Some(previous) = previous {

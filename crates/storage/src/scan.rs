@@ -6,7 +6,7 @@
 use std::ops::Bound;
 
 use bytes::Bytes;
-use gramme_engine::prefix_end;
+use gramme_engine::{ScanRange, prefix_end};
 
 use crate::batch::{Namespace, RowKey};
 use crate::error::ReadError;
@@ -90,6 +90,7 @@ pub(crate) fn page(shared: &Shared, range: &Range, limit: usize) -> Result<Page,
         pending.into_iter().map(|(name, pending)| (name, ScanEntry::Buffered(pending))).collect();
     let buffered = rows.len();
     let mut visit = |key: &[u8], header| {
+        let Some(header) = header else { return true };
         rows.extend(
             RowKey::from_engine_key_in(range.namespace, key)
                 .map(|name| (name, ScanEntry::Header(key.to_vec(), header))),
@@ -100,10 +101,10 @@ pub(crate) fn page(shared: &Shared, range: &Range, limit: usize) -> Result<Page,
         .map(|to| to.engine_key())
         .or_else(|| prefix_end(&rows::namespace_prefix(range.namespace)))
         .unwrap_or_default();
-    match range.is_reversed {
-        true => shared.engine().range_rev(&from.engine_key(), &end, &mut visit)?,
-        false => shared.engine().range(&from.engine_key(), Some(&end), &mut visit)?,
-    }
+    let from = from.engine_key();
+    shared
+        .engine()
+        .scan(ScanRange { from: &from, to: Some(&end), is_reversed: range.is_reversed }, &mut visit)?;
     // The sort is stable, so deduplication keeps the newest row for each key.
     rows.sort_by(|(one, _), (other, _)| if range.is_reversed { other.cmp(one) } else { one.cmp(other) });
     rows.dedup_by(|(one, _), (other, _)| one == other);

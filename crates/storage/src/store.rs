@@ -391,7 +391,7 @@ impl Store {
     }
 
     /// Reads at most `limit` index rows of `range`, as of the last committed batch. Deleted rows do not count toward the
-    /// limit. May block on disk I/O. The page ends early once `deadline` has passed, but a call to the engine is not interrupted.
+    /// limit. May block on disk I/O. The page ends early once `deadline` has passed.
     ///
     /// # Errors
     ///

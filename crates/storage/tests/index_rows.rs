@@ -122,6 +122,25 @@ fn page_ends_at_deadline() {
     assert_eq!(scan(&fixture, range, 5).0, [row(1, 100)]);
 }
 
+#[test]
+fn deadline_interrupts_engine_and_next_scan_continues() {
+    for is_reversed in [false, true] {
+        let fixture = TestStore::new(EngineKind::Fjall);
+        let names = || (0..1_001).map(|number| row(1, number));
+        // Other rows keep the share of garbage too low for a compaction.
+        fixture.commit(names().chain((0..9_000).map(|number| row(2, number))).map(put).collect(), true);
+        fixture.store().checkpoint();
+        fixture.commit(names().filter(|name| *name != row(1, 500)).map(delete).collect(), true);
+        fixture.store().checkpoint();
+        let range = IndexRange { from: row(1, 0), to: row(2, 0), is_reversed };
+        let late_page = || fixture.store().scan_index(&range, 5, Some(Instant::now())).expect("a page");
+        let first = late_page();
+        assert!(first.rows.is_empty() && first.next.is_some(), "{first:?}");
+        assert_eq!(late_page().rows.len(), 1);
+        assert_eq!(scan(&fixture, range, 5).0, [row(1, 500)]);
+    }
+}
+
 /// A node starts no build after a change of engine, because the store reports no loss.
 #[test]
 fn rows_move_to_another_engine() {
