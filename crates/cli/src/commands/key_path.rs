@@ -80,6 +80,23 @@ pub(crate) fn check_other_types(client: &HttpClient, name: &KeyName) -> anyhow::
     Ok(())
 }
 
+/// Checks the name of a key to put like [`check_other_types`]. Also fails if its bucket has keys only in another type.
+pub(crate) fn check_written_name(client: &HttpClient, name: &KeyName) -> anyhow::Result<()> {
+    if !is_untyped_and_absent(client, name) {
+        return Ok(());
+    }
+    search_other_types(client, name)?;
+    // The number of a database leaves no doubt, and neither does a bucket that is in use.
+    let bucket = &name.path.bucket;
+    if name.bucket_type() != BucketType::Default {
+        return Ok(());
+    }
+    match look_up_bucket(client, BucketType::Default, bucket) {
+        Lookup::Found => Ok(()),
+        in_implied => search_other_buckets(client, bucket, in_implied),
+    }
+}
+
 /// Checks the name of a key to delete like [`check_other_types`]. Also fails if all of it names a key of Redis database 0.
 ///
 /// For each new key of a put, that lookup would add a denial to the audit log if the user may not read the database.
@@ -144,8 +161,11 @@ pub(crate) fn check_bucket_type(client: &HttpClient, type_arg: TypeArg, bucket: 
     if type_arg.given.is_some() {
         return Ok(());
     }
-    let implied = type_arg.of(bucket);
-    let in_implied = look_up_bucket(client, implied, bucket);
+    search_other_buckets(client, bucket, look_up_bucket(client, type_arg.of(bucket), bucket))
+}
+
+fn search_other_buckets(client: &HttpClient, bucket: &str, in_implied: Lookup) -> anyhow::Result<()> {
+    let implied = BucketType::implied_by(bucket.as_bytes());
     let mut doubt = None;
     for other in other_types(bucket) {
         match (look_up_bucket(client, other, bucket), in_implied) {

@@ -8,7 +8,7 @@ use gramme_object::BucketType;
 
 use crate::cli::{DeleteArgs, KeyArgs, PutArgs, TouchArgs, WriteArgs};
 use crate::commands::get::read;
-use crate::commands::key_path::{check_deleted_name, check_other_types, key_request};
+use crate::commands::key_path::{check_deleted_name, check_other_types, check_written_name, key_request};
 use crate::http_client::{HttpClient, HttpRequest};
 
 pub(crate) fn run(args: &PutArgs) -> anyhow::Result<()> {
@@ -68,7 +68,7 @@ fn write(
         if method == "DELETE" {
             check_deleted_name(&client, &key.name)?;
         } else {
-            check_other_types(&client, &key.name)?;
+            check_written_name(&client, &key.name)?;
         }
     }
     let context = match (&write.context, write.blind) {

@@ -82,6 +82,7 @@ fn commands_name_forgotten_type() -> anyhow::Result<()> {
             "get B/g/k",
             "explain B/g/k",
             "put B/g/k w",
+            "put B/g/new w",
             "touch B/g/k --expires 1d",
             "delete B/g/k",
         ] {
@@ -110,11 +111,13 @@ fn keys_with_similar_names_are_not_confused() -> anyhow::Result<()> {
     for selection in ["--key 0/session", "--bucket 0"] {
         run(
             &format!("restore {saved} {selection} --existing replace"),
-            0,
+            1,
             "cannot see 1 of the strict keys",
         )?;
         run("get 0/session --type default", 0, "newer")?;
     }
+    run("props 0 strict_keys=session", 0, "")?;
+    redis.expect("GET session", "$5|other|")?;
     redis.expect("SET api/users 1", "+OK|")?;
     run("delete api/users", 2, "Name it as 0/api/users")?;
     run("delete 0/api/users", 0, "")?;

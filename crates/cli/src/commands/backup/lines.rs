@@ -351,7 +351,8 @@ pub(crate) fn import(args: &ImportArgs) -> anyhow::Result<()> {
     if batch.totals.has_expired_keys() {
         print_stderr("gramme: to write the expired values with a new TTL, add --renew-expired TTL");
     }
-    batch.totals.check()
+    batch.totals.check()?;
+    batch.totals.check_visible()
 }
 
 fn to_row(key: Key, object: Object) -> Row {

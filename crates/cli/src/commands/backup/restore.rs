@@ -81,13 +81,17 @@ impl Totals {
                 "gramme: keys in buckets without siblings cannot keep both values; see --existing replace",
             );
         }
-        if self.hidden > 0 && !is_dry_run {
-            print_stderr(&format!(
-                "gramme: Redis clients cannot see {} of the strict keys, because no pattern matches them; run `gramme props \
-                 DATABASE strict_keys=PATTERNS`",
-                self.hidden
-            ));
-        }
+        Ok(())
+    }
+
+    /// Fails if keys were written that Redis clients cannot see.
+    pub(super) fn check_visible(&self) -> anyhow::Result<()> {
+        ensure!(
+            self.hidden == 0,
+            "all keys were processed, but Redis clients cannot see {} of the strict keys, because no pattern matches \
+             them; run `gramme props DATABASE strict_keys=PATTERNS`",
+            self.hidden
+        );
         Ok(())
     }
 
@@ -266,10 +270,10 @@ pub(crate) fn run(args: &RestoreArgs) -> anyhow::Result<()> {
         return lacks(&format!("no such key {}{SELECTION_HINT}", key.display()));
     }
     if totals.outcomes.is_empty() && !selection.no_keys {
-        lacks(&format!("no such keys{SELECTION_HINT}"))
-    } else {
-        Ok(())
+        return lacks(&format!("no such keys{SELECTION_HINT}"));
     }
+    // A dry run has not restored the patterns.
+    if args.dry_run { Ok(()) } else { totals.check_visible() }
 }
 
 fn restore_users(args: &RestoreArgs, client: &HttpClient, saved: &SavedUsers) -> anyhow::Result<()> {
