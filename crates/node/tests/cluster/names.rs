@@ -3,6 +3,7 @@
 use anyhow::ensure;
 use gramme_client::{BucketType, Client, Config, Error, GetError, PutError};
 use gramme_testkit::programs::text;
+use gramme_testkit::proxy::PathFaults;
 use gramme_testkit::redis::{RawClient, set_strict_keys};
 use gramme_testkit::{TestCluster, supervise, wait_for};
 
@@ -65,6 +66,35 @@ fn database_with_only_strict_keys_is_not_empty() -> anyhow::Result<()> {
         let page = String::from_utf8_lossy(&page);
         page.contains(">0<br><strong>has keys") && page.contains(">1<br><small>empty")
     })
+}
+
+#[test]
+fn hidden_plain_key_is_reached_only_on_request() -> anyhow::Result<()> {
+    supervise!();
+    let cluster = TestCluster::builder(3).proxy().start()?;
+    let run = |command: &str, code, part| expect(&cluster, command, code, part);
+    let node = cluster.http(0);
+    run("props 0 r=1 w=1", 0, "")?;
+    let mut isolated = RawClient::connect(cluster.redis(2))?;
+    cluster.separate(&[2], PathFaults { is_blocked: true, ..PathFaults::default() });
+    node.wait_until_peers_down(1)?;
+    cluster.http(2).wait_until_peers_down(2)?;
+    isolated.expect("SET lock outdated", "+OK|")?;
+    // The change misses that key, and takes effect although one node does not acknowledge it.
+    ensure!(set_strict_keys(&node, "lock").is_err());
+    cluster.separate(&[2], PathFaults::default());
+    cluster.wait_until_stable()?;
+    wait_for("all nodes have the pattern", || set_strict_keys(&node, "lock").is_ok())?;
+    run("props 0 r=all w=all", 0, "")?;
+
+    run("get 0/lock --hidden", 0, "outdated")?;
+    run("get 0/lock", 1, "")?;
+    run("put 0/lock current", 0, "")?;
+    ensure!(cluster.run(&["keys", "0"])? == "lock\n");
+    ensure!(!run("export 0", 0, "current")?.contains("outdated"));
+    run("delete 0/lock --hidden", 0, "")?;
+    run("get 0/lock --hidden", 1, "")?;
+    run("get 0/lock", 0, "current").map(drop)
 }
 
 #[test]

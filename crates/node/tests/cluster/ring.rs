@@ -17,6 +17,7 @@ use gramme_admin::ring_change::Change;
 use gramme_admin::status::NodeState;
 use gramme_testkit::disk_faults::Shim;
 use gramme_testkit::http::{HttpClient, HttpResponse, JSON};
+use gramme_testkit::programs::text;
 use gramme_testkit::redis::RawClient;
 use gramme_testkit::{TestCluster, plan_id, supervise, wait_for};
 use parking_lot::Mutex;
@@ -148,6 +149,21 @@ fn n_returns_when_node_is_added_after_loss() -> anyhow::Result<()> {
         "{status}"
     );
     Ok(())
+}
+
+#[test]
+fn layout_file_lowers_wanted_n_only_with_confirmation() -> anyhow::Result<()> {
+    supervise!();
+    let mut cluster = TestCluster::start(3)?;
+    lose_third_node(&mut cluster)?;
+    run_plan(&cluster, &["plan force-remove n3", "plan commit --id ID"])?;
+    let file = text(&cluster.state.path().join("layout.toml"));
+    std::fs::write(&file, "replicas = 2\n[members]\nn1 = { zone = 'zone1' }\nn2 = { zone = 'zone2' }")?;
+    let apply = ["plan", "apply", &file, "--lower-replicas", "2"];
+    crate::backup::expect(&cluster, &apply[..3], 4, "add `--lower-replicas 2`")?;
+    ensure!(cluster.http(0).ring()?.wanted_n == 3);
+    cluster.run(&apply)?;
+    wait_for("the wanted N is 2", || cluster.http(0).ring().is_ok_and(|ring| ring.wanted_n == 2))
 }
 
 fn grow_and_shrink(cluster: &mut TestCluster, load: &Load) -> anyhow::Result<()> {

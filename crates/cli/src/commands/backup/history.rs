@@ -215,7 +215,37 @@ fn find_newest(
 
 #[cfg(test)]
 mod tests {
+    use gramme_backup::{Base, Cluster, Gaps, IndexKey, Settings, Writer, remove_expired};
+
     use super::*;
+
+    fn back_up_at(location: &Location, time: Duration) -> Manifest {
+        let time_ms = time.as_millis() as u64;
+        let cluster = Cluster { name: "shop".to_owned(), id: "shop".to_owned() };
+        let writer = Writer::begin(location, cluster, time_ms, Vec::new(), IndexKey([7; 32]), Base::None)
+            .expect("begun");
+        let lanes = writer.lanes().into_iter().map(|lane| lane.finish().expect("finished")).collect();
+        writer.commit(lanes, &Settings::default(), Gaps::default(), 1, time_ms).expect("committed")
+    }
+
+    #[test]
+    fn backup_from_future_neither_expires_others_nor_is_skipped() {
+        const DAY: Duration = Duration::from_secs(86_400);
+        let directory = tempfile::tempdir().expect("a directory");
+        let location = Location::create(directory.path().to_str().expect("UTF-8")).expect("a location");
+        let now = unix_time();
+        for time in [now - 2 * DAY, now - DAY, now + 1_000 * DAY, now] {
+            let newest = back_up_at(&location, time);
+            assert!(remove_expired(&location, &newest, 30 * DAY).expect("an intact location").is_empty());
+        }
+
+        let choice = |name| BackupChoice { name, at: None, allow_incomplete: false, identity: None };
+        let error = choose(&location, &choice(None)).expect_err("the newest is unknown").to_string();
+        assert!(error.contains("dated in the future") && error.contains("--name"), "{error}");
+        for name in location.names().expect("listed") {
+            assert_eq!(choose(&location, &choice(Some(name.clone()))).expect("a backup").name, name);
+        }
+    }
 
     #[test]
     fn json_snapshot_is_current() {
