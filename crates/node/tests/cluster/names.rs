@@ -91,6 +91,8 @@ fn hidden_plain_key_is_reached_only_on_request() -> anyhow::Result<()> {
     run("get 0/lock", 1, "")?;
     run("put 0/lock current", 0, "")?;
     ensure!(cluster.run(&["keys", "0"])? == "lock\n");
+    // An export fails while a node is still degraded.
+    wait_for("the export is complete", || run("export 0", 0, "").is_ok())?;
     ensure!(!run("export 0", 0, "current")?.contains("outdated"));
     run("delete 0/lock --hidden", 0, "")?;
     run("get 0/lock --hidden", 1, "")?;
@@ -141,7 +143,7 @@ fn keys_with_similar_names_are_not_confused() -> anyhow::Result<()> {
     for selection in ["--key 0/session", "--bucket 0"] {
         run(
             &format!("restore {saved} {selection} --existing replace"),
-            1,
+            4,
             "cannot see 1 of the strict keys",
         )?;
         run("get 0/session --type default", 0, "newer")?;

@@ -86,13 +86,15 @@ impl Totals {
 
     /// Fails if keys were written that Redis clients cannot see.
     pub(super) fn check_visible(&self) -> anyhow::Result<()> {
-        ensure!(
-            self.hidden == 0,
+        if self.hidden == 0 {
+            return Ok(());
+        }
+        let message = format!(
             "all keys were processed, but Redis clients cannot see {} of the strict keys, because no pattern matches \
              them; run `gramme props DATABASE strict_keys=PATTERNS`",
             self.hidden
         );
-        Ok(())
+        Err(exit_error(REJECTED, message))
     }
 
     pub(super) fn has_expired_keys(&self) -> bool {
