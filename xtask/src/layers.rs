@@ -44,7 +44,7 @@ const EXCLUSIVE_DEPENDENCIES: [(&str, &str); 8] = [
     ("tokio-rustls", "transport"),
     ("webpki", "transport"),
     ("sled", "engine"),
-    ("fjall", "engine"),
+    ("lsm-tree", "engine"),
 ];
 
 /// The only crates that may depend on one of [`IO_DEPENDENCIES`]. All others are sans-IO.

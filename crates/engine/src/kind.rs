@@ -17,7 +17,7 @@ pub enum EngineKind {
     /// The storage engine that is based on the sled 0.34 embedded database.
     #[cfg(feature = "sled")]
     Sled,
-    /// The default storage engine, which is based on the fjall 3 embedded LSM tree database.
+    /// The default storage engine, an LSM tree with the table files of fjall 3.
     #[cfg(feature = "fjall")]
     Fjall,
     /// A storage engine that keeps its rows in an in-memory map, without files. The log retains all data.
@@ -47,7 +47,7 @@ impl EngineKind {
         }
     }
 
-    /// Returns the number that identifies the engine in a store's manifest.
+    /// Returns the number that identifies the engine in a store's identity file.
     #[must_use]
     pub const fn code(self) -> u8 {
         match self {
@@ -65,23 +65,16 @@ impl EngineKind {
         Self::ALL.iter().copied().find(|kind| kind.code() == code)
     }
 
-    #[cfg_attr(
-        not(any(feature = "fjall", feature = "sled")),
-        expect(unused_variables, reason = "no engine has files")
-    )]
-    /// Checks the files in `directory` before they are opened.
+    /// Creates an empty engine in `directory`, which must exist and be empty.
     ///
     /// # Errors
     ///
-    /// Returns [`EngineError`] if the engine would lose rows by opening them.
-    pub fn check_files(self, directory: &Path) -> Result<(), EngineError> {
+    /// Returns [`EngineError`] if a file cannot be written.
+    pub fn create(self, directory: &Path, sizes: EngineSizes) -> Result<Arc<dyn Engine>, EngineError> {
         match self {
             #[cfg(feature = "fjall")]
-            Self::Fjall => super::fjall_files::check(directory),
-            #[cfg(feature = "sled")]
-            Self::Sled => super::sled::check_readable(directory)
-                .map_err(|error| EngineError::io("sled", "open", &error)),
-            _ => Ok(()),
+            Self::Fjall => Ok(Arc::new(FjallEngine::create(directory, sizes)?)),
+            _ => self.open(directory, sizes),
         }
     }
 
@@ -89,11 +82,11 @@ impl EngineKind {
         not(any(feature = "fjall", feature = "sled")),
         expect(unused_variables, reason = "no engine has files")
     )]
-    /// Opens the engine in `directory`, or creates an empty one there.
+    /// Opens the engine in `directory`.
     ///
     /// # Errors
     ///
-    /// Returns [`EngineError`] if the files are corrupt or cannot be accessed.
+    /// Returns [`EngineError`] if the files are missing or corrupt, or cannot be accessed.
     pub fn open(self, directory: &Path, sizes: EngineSizes) -> Result<Arc<dyn Engine>, EngineError> {
         Ok(match self {
             #[cfg(feature = "sled")]

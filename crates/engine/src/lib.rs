@@ -3,12 +3,6 @@
 
 #[cfg(feature = "fjall")]
 mod fjall;
-#[cfg(feature = "fjall")]
-mod fjall_files;
-#[cfg(feature = "fjall")]
-mod fjall_pacing;
-#[cfg(feature = "fjall")]
-mod fjall_rewrite;
 mod kind;
 mod memory;
 #[cfg(feature = "sled")]
@@ -22,14 +16,13 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 #[cfg(feature = "fjall")]
-pub use fjall_rewrite::{LostKeys, TableRepair, suspect_tables, verify_tables};
+pub use fjall::{LostKeys, TableRepair, suspect_tables, verify_tables};
 pub use gramme_log::raw::Fault;
 pub use kind::EngineKind;
 
 /// The maximum number of data files that a compaction reads at once, in addition to [`max_engine_files`].
 ///
-/// fjall opens one table of each run: up to 250 in level 0, and one in each of the six other levels. A store runs one
-/// compaction at a time.
+/// A merge opens one table of each of its runs.
 pub const MAX_COMPACTION_FILES: u64 = 256;
 
 /// Returns the maximum number of data files that a storage engine keeps open for reads, which is at most a quarter of
@@ -101,23 +94,27 @@ impl EngineError {
 #[derive(Clone, Copy, Debug)]
 pub struct EngineSizes {
     pub cache_bytes: u64,
-    /// The largest size at which a compaction of an LSM tree starts another table.
+    /// The largest size at which an LSM tree starts another table.
     pub table_bytes: u64,
-    /// The size of one [`Engine::apply`] under load. An LSM tree sizes its first levels accordingly.
+    /// The size of one [`Engine::apply`] under load. An LSM tree sizes its first tier accordingly.
     pub write_bytes: u64,
 }
 
-/// The disk space that an LSM tree uses and needs. All zero for other engines.
+/// The disk space that an engine uses and needs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Usage {
-    /// The size of all tables.
+    /// The size of the engine's files.
+    pub disk_bytes: u64,
+    /// The size of what a repair has to copy if one block is corrupt.
+    pub repair_bytes: u64,
+    /// The size of all tables. This and the following fields are zero unless the engine is an LSM tree.
     pub bytes: u64,
     /// The size of the largest table, which is the space that [`Engine::reclaim`] may need.
     pub table_bytes: u64,
     /// An estimate of the space that [`Engine::compact`] may need.
     pub compaction_bytes: u64,
-    /// The number of tables in level 0. Every write adds one, and every read consults all of them.
-    pub pending_tables: u64,
+    /// The number of runs that wait for a compaction. Every write adds a run, and a read may consult all of them.
+    pub pending_runs: u64,
 }
 
 /// The limits within which background work may continue.
@@ -173,8 +170,7 @@ pub trait Engine: Send + Sync + fmt::Debug {
     /// Returns `true` if the engine verifies checksums on every read and detects missing files when it is
     /// opened.
     ///
-    /// Such an engine also receives each checkpoint as a single write. For other engines, the store reads all
-    /// rows at every open.
+    /// For other engines, the store reads all rows at every open.
     fn verifies_checksums(&self) -> bool {
         false
     }
@@ -185,6 +181,9 @@ pub trait Engine: Send + Sync + fmt::Debug {
     ///
     /// Returns [`EngineError`] if the write fails. Some of the operations may have been applied.
     fn apply(&self, ops: Vec<EngineOp>) -> Result<(), EngineError>;
+
+    /// Returns the free space that [`Self::apply`] may need for rows of the given total size.
+    fn write_space(&self, row_bytes: u64) -> u64;
 
     /// Visits the rows from `from` (inclusive) to `to` (exclusive) in key order, until `visit` returns
     /// `false`.
@@ -226,37 +225,19 @@ pub trait Engine: Send + Sync + fmt::Debug {
         Ok(Usage::default())
     }
 
-    /// Deletes the files that failed operations have left, and retries the redundant copies that they did not write.
+    /// Runs one step of a compaction that needs at most `space` bytes of free space. Returns `false` if none was due or fit.
     ///
-    /// This method, [`Self::compact`], [`Self::merge_pending`] and [`Self::reclaim`] must be called from one thread.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`EngineError`] if a file cannot be deleted.
-    fn clean_up(&self) -> Result<(), EngineError> {
-        Ok(())
-    }
-
-    /// Runs one compaction. Returns `false` if none was due.
+    /// This method and [`Self::reclaim`] must be called from one thread.
     ///
     /// # Errors
     ///
-    /// Returns [`EngineError`] if the compaction fails. No rows are lost.
-    fn compact(&self, _supervisor: &Supervisor) -> Result<bool, EngineError> {
+    /// Returns [`EngineError`] if the compaction fails. No rows are lost, but its earlier steps may have left garbage.
+    fn compact(&self, _space: u64, _supervisor: &Supervisor) -> Result<bool, EngineError> {
         Ok(false)
     }
 
-    /// Merges a few tables of level 0 into one of at most `max_bytes`. This limits their number while no compaction can run.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`EngineError`] if the merge fails. No rows are lost.
-    fn merge_pending(&self, _max_bytes: u64, _supervisor: &Supervisor) -> Result<(), EngineError> {
-        Ok(())
-    }
-
-    /// Rewrites a few tables without their overwritten and deleted rows. Unlike a compaction, this needs space only for
-    /// the current rows of one table.
+    /// Rewrites one table without its overwritten and deleted rows. Unlike a compaction, this needs space only for the
+    /// current rows of that table.
     ///
     /// `queue` holds the tables that a pass over the engine has yet to visit. If it is empty, a pass starts. A table is
     /// skipped if it does not fit, or would shrink by less than the fraction `min_gain`.

@@ -33,6 +33,10 @@ impl Engine for MemoryEngine {
         Ok(())
     }
 
+    fn write_space(&self, _: u64) -> u64 {
+        0
+    }
+
     fn scan(&self, range: ScanRange<'_>, visit: Visit<'_>) -> Result<(), EngineError> {
         let rows = self.rows.read();
         let mut rows = rows.range::<[u8], _>(range.bounds());

@@ -15,13 +15,16 @@ use std::{fs, io, thread};
 
 use bytes::Bytes;
 
-use super::{Engine, EngineError, EngineOp, Fault, ScanRange, Visit};
+use super::{Engine, EngineError, EngineOp, Fault, ScanRange, Usage, Visit, disk_bytes};
 
 /// The size of sled's log segments, chosen so that no page exceeds a quarter of a segment.
 ///
 /// sled writes larger pages to separate files, which it does not sync and deletes before the next sync when
 /// they are replaced. The store's largest page has 26 rows of one chunk each.
 const SEGMENT_BYTES: usize = 2 << 20;
+/// The limits of one batch. sled blocks readers while it applies a batch.
+const MAX_BATCH_ROWS: usize = 64;
+const MAX_BATCH_BYTES: usize = 256 << 10;
 /// The maximum time that dropping the engine waits for sled's threads. Only a hung disk takes this long.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -57,6 +60,7 @@ impl SledEngine {
             .segment_size(SEGMENT_BYTES)
             .flush_every_ms(None);
         remove_unfinished_snapshots(directory).map_err(|error| EngineError::io("sled", "open", &error))?;
+        check_readable(directory).map_err(|error| EngineError::io("sled", "open", &error))?;
         let db = catch_panic("open", || config.open())?;
         Ok(Self { db, directory: directory.to_owned(), _lock: LockFile(directory.join("db")) })
     }
@@ -73,14 +77,36 @@ impl Engine for SledEngine {
     }
 
     fn apply(&self, ops: Vec<EngineOp>) -> Result<(), EngineError> {
-        let mut batch = sled::Batch::default();
-        for op in ops {
-            match op {
-                EngineOp::Put(key, value) => batch.insert(key, value),
-                EngineOp::Remove(key) => batch.remove(key),
+        let mut ops = ops.into_iter();
+        while ops.len() > 0 {
+            let mut batch = sled::Batch::default();
+            let mut bytes = 0;
+            for op in ops.by_ref().take(MAX_BATCH_ROWS) {
+                match op {
+                    EngineOp::Put(key, value) => {
+                        bytes += value.len();
+                        batch.insert(key, value);
+                    }
+                    EngineOp::Remove(key) => batch.remove(key),
+                }
+                if bytes >= MAX_BATCH_BYTES {
+                    break;
+                }
             }
+            catch_panic("write", || self.db.apply_batch(batch))?;
         }
-        catch_panic("write", || self.db.apply_batch(batch))
+        Ok(())
+    }
+
+    /// sled also rewrites the pages around the rows.
+    fn write_space(&self, row_bytes: u64) -> u64 {
+        2 * row_bytes
+    }
+
+    fn usage(&self) -> Result<Usage, EngineError> {
+        // An unknown size is no reason to reopen the engine.
+        let disk_bytes = disk_bytes(&self.directory).unwrap_or(0);
+        Ok(Usage { disk_bytes, repair_bytes: disk_bytes, ..Usage::default() })
     }
 
     fn scan(&self, range: ScanRange<'_>, visit: Visit<'_>) -> Result<(), EngineError> {
@@ -131,7 +157,6 @@ fn sync_pass(directory: &Path) -> io::Result<()> {
 
 /// Deletes the snapshots that sled has failed to write. It would read them, and then report corruption.
 fn remove_unfinished_snapshots(directory: &Path) -> io::Result<()> {
-    fs::create_dir_all(directory)?;
     for entry in fs::read_dir(directory)? {
         let path = entry?.path();
         if path.extension().is_some_and(|extension| extension == "generating") {
@@ -142,7 +167,7 @@ fn remove_unfinished_snapshots(directory: &Path) -> io::Result<()> {
 }
 
 /// Reads every file below `path`. sled takes a read error for the end of its log, and then overwrites the rest.
-pub(super) fn check_readable(path: &Path) -> io::Result<()> {
+fn check_readable(path: &Path) -> io::Result<()> {
     if fs::metadata(path)?.is_dir() {
         return fs::read_dir(path)?.try_for_each(|entry| check_readable(&entry?.path()));
     }
@@ -186,7 +211,7 @@ mod tests {
                     }
                 });
             }
-            let reopened = (0..200_u32).try_for_each(|round| {
+            let reopened = (0..gramme_base::test_size!(quick: 10_u32, full: 200)).try_for_each(|round| {
                 let rows = (0..300).map(|_| EngineOp::Put(round.to_be_bytes().into(), vec![7; 2_000]));
                 SledEngine::open(directory.path(), 1 << 20)?.apply(rows.collect())
             });

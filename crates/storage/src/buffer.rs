@@ -79,8 +79,6 @@ pub(crate) struct Snapshot {
 pub(crate) struct Buffer {
     active: Memtable,
     frozen: Option<Arc<Memtable>>,
-    /// The fraction of the frozen memtable that has been written to the engine.
-    checkpoint_progress: f64,
     pub(crate) partitions: HashMap<PartitionId, PartitionState>,
     /// The sequence number of the last applied batch.
     pub(crate) sequence: u64,
@@ -235,7 +233,6 @@ impl Buffer {
         debug_assert!(self.frozen.is_none(), "one checkpoint at a time");
         let frozen = Arc::new(std::mem::take(&mut self.active));
         self.frozen = Some(Arc::clone(&frozen));
-        self.checkpoint_progress = 0.0;
         let partitions = frozen.partitions.iter().map(|id| (*id, self.partitions.get(id).cloned())).collect();
         Snapshot { frozen, sequence: self.sequence, log_end, totals: self.totals(), partitions }
     }
@@ -250,17 +247,15 @@ impl Buffer {
         self.memtables().map(|memtable| memtable.bytes).sum()
     }
 
-    pub(crate) const fn set_checkpoint_progress(&mut self, fraction: f64) {
-        self.checkpoint_progress = fraction;
-    }
-
     /// Returns how far incoming writes are ahead of the checkpoint: the active memtable's fill fraction minus
     /// the fraction of the frozen memtable already flushed.
     ///
     /// The active memtable fills while the frozen memtable is written to the engine. At 1, the buffer is full
     /// before the checkpoint completes.
     pub(crate) fn checkpoint_lag(&self, memtable_bytes: u64) -> f64 {
-        let done = if self.frozen.is_some() { self.checkpoint_progress } else { 1.0 };
+        // The engine reports no progress. With this value, writes are throttled only once the next checkpoint is due.
+        const ASSUMED_PROGRESS: f64 = 0.25;
+        let done = if self.frozen.is_some() { ASSUMED_PROGRESS } else { 1.0 };
         self.active.bytes as f64 / memtable_bytes as f64 - done
     }
 

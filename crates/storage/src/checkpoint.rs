@@ -15,14 +15,12 @@ use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
 use std::thread::Thread;
 use std::time::{Duration, Instant};
 
-use gramme_engine::{EngineError, EngineOp, Fault, disk_bytes};
+use gramme_engine::{EngineError, EngineOp, Fault};
 use gramme_log::raw::{free_gradually, persist_temp, write_temp};
-use gramme_ring::PartitionId;
 
 use crate::batch::RowKey;
-use crate::buffer::{Memtable, PartitionState, Snapshot};
-use crate::committer::{CommitterCommand, INGEST_PROGRESS};
-use crate::defrag::{self, Defrag, DefragPolicy, ObsoleteEngine};
+use crate::buffer::Snapshot;
+use crate::committer::CommitterCommand;
 use crate::directory::with_copy;
 use crate::error::CommitError;
 use crate::events::Event;
@@ -31,22 +29,16 @@ use crate::manifest::Manifest;
 use crate::object_map::BufferedRow;
 use crate::rows;
 use crate::shared::{SPACE_CHECK_INTERVAL, Shared};
-use crate::space::{BACKLOG_TABLES, Trigger};
+use crate::space::Trigger;
 use crate::stats::add;
 
-/// The maximum number of rows in one engine write. Writes are kept small because sled blocks readers during a
-/// write.
-const MAX_WRITE_ROWS: usize = 64;
-const MAX_WRITE_BYTES: usize = 256 << 10;
-/// The ratio of sleep time to work time for the checkpointer while the buffer is less than half full.
+/// The ratio of sleep time to work time for building the key filters while the buffer is less than half full.
 const THROTTLE_SLEEP_FACTOR: u32 = 2;
 /// The longest such sleep. The work can take arbitrarily long if the disk or the process stalls.
 const MAX_THROTTLE_SLEEP: Duration = Duration::from_secs(1);
 
 /// The delay before retrying a filter rebuild after reading the engine's keys failed.
 const FILTER_BUILD_BACKOFF: Duration = Duration::from_secs(60);
-/// How often a defragmentation checks whether a compaction, or the last reader of the old engine, has finished.
-const DEFRAG_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A request to the checkpointer thread.
 #[derive(Debug)]
@@ -94,18 +86,8 @@ pub(crate) struct Checkpointer {
     commands: Sender<CommitterCommand>,
     /// The time at which a checkpoint was last attempted.
     last_checkpoint_attempt: Instant,
-    /// The time of the last check for whether to defragment. `has_checkpoint` records whether a checkpoint
-    /// has completed since.
-    last_defrag_check: Instant,
-    has_checkpoint: bool,
     compactor: Thread,
     postponed: Option<Postponed>,
-    defrag: Option<Defrag>,
-    /// The row changes that the current checkpoint collects to write in one bulk operation to the new storage
-    /// engine that a defragmentation is filling.
-    run: Vec<EngineOp>,
-    defrag_policy: DefragPolicy,
-    obsolete: Option<ObsoleteEngine>,
     filter_builder: Option<FilterBuilder>,
     /// The time at which a rebuild of the in-memory key filters last failed to read the storage engine's
     /// keys.
@@ -114,21 +96,12 @@ pub(crate) struct Checkpointer {
 
 impl Checkpointer {
     pub(crate) fn new(shared: Arc<Shared>, commands: Sender<CommitterCommand>, compactor: Thread) -> Self {
-        let last_checkpoint_attempt = Instant::now();
-        let last_defrag_check = Instant::now();
-        let defrag_policy = DefragPolicy::default();
         Self {
             shared,
             commands,
-            last_checkpoint_attempt,
-            last_defrag_check,
-            has_checkpoint: false,
+            last_checkpoint_attempt: Instant::now(),
             compactor,
             postponed: None,
-            defrag: None,
-            run: Vec::new(),
-            defrag_policy,
-            obsolete: None,
             filter_builder: None,
             filter_build_failed_at: None,
         }
@@ -140,17 +113,13 @@ impl Checkpointer {
         self.build_filters();
         loop {
             let interval = self.shared.checkpoint_limits().interval;
-            let is_working = self.defrag.is_some() || self.filter_builder.is_some();
-            let wait = match &self.obsolete {
-                _ if is_working && !self.shared.has_failed() => Duration::ZERO,
-                // The replaced engine's last reader will finish soon.
-                Some(_) => DEFRAG_POLL_INTERVAL,
-                None => {
-                    interval.saturating_sub(self.last_checkpoint_attempt.elapsed()).min(SPACE_CHECK_INTERVAL)
-                }
+            let wait = if self.filter_builder.is_some() && !self.shared.has_failed() {
+                Duration::ZERO
+            } else {
+                interval.saturating_sub(self.last_checkpoint_attempt.elapsed()).min(SPACE_CHECK_INTERVAL)
             };
             match requests.recv_timeout(wait) {
-                Ok(CheckpointRequest::Stop) | Err(RecvTimeoutError::Disconnected) => return self.shutdown(),
+                Ok(CheckpointRequest::Stop) | Err(RecvTimeoutError::Disconnected) => return,
                 Ok(CheckpointRequest::Now(done)) => {
                     // The checkpoint must include all batches that were submitted before this request.
                     if self.call_committer(CommitterCommand::Barrier).is_ok() {
@@ -167,10 +136,8 @@ impl Checkpointer {
                     self.consider_checkpoint(Trigger::Poll);
                 }
             }
-            self.obsolete = self.obsolete.take().and_then(ObsoleteEngine::remove);
             if !self.shared.has_failed() {
                 self.build_filters();
-                self.advance_defrag();
             }
         }
     }
@@ -186,7 +153,7 @@ impl Checkpointer {
             return;
         };
         let started_at = Instant::now();
-        match builder.read_batch(self.shared.engine().as_ref()) {
+        match builder.read_batch(self.shared.engine()) {
             Ok(true) => self.throttle(started_at.elapsed()),
             Ok(false) => {
                 let mut buffer = self.shared.buffer();
@@ -201,124 +168,6 @@ impl Checkpointer {
                 self.filter_builder = None;
                 self.filter_build_failed_at = Some(Instant::now());
             }
-        }
-    }
-
-    /// Continues the current defragmentation, or starts one if it is due.
-    fn advance_defrag(&mut self) {
-        let Some(defrag) = &mut self.defrag else { return self.start_defrag() };
-        self.compactor.unpark();
-        if defrag.engine.usage().is_ok_and(|usage| usage.pending_tables > BACKLOG_TABLES) {
-            return match self.shared.policy.may_compact(&self.shared.sizes()) {
-                true => std::thread::sleep(DEFRAG_POLL_INTERVAL),
-                false => self.cancel_defrag(&"the copy cannot be compacted"),
-            };
-        }
-        let started_at = Instant::now();
-        match defrag.copy_batch(self.shared.engine().as_ref()) {
-            Ok(None) => {}
-            Ok(Some(error)) => {
-                self.shared.record_engine_error(&error);
-                return self.cancel_defrag(&error);
-            }
-            Err(error) => return self.cancel_defrag(&error),
-        }
-        let is_copied = defrag.is_copied();
-        let min_free = defrag.min_free_bytes;
-        if is_copied {
-            self.emit(Event::DefragCopied);
-        }
-        let pending = 2 * self.shared.buffer().bytes();
-        if self.shared.directory.is_nearly_full(min_free.saturating_add(pending)) {
-            return self.cancel_defrag(&"not enough free disk space");
-        }
-        if !is_copied {
-            return self.throttle(started_at.elapsed());
-        }
-        self.checkpoint(false);
-    }
-
-    fn start_defrag(&mut self) {
-        let engine = self.shared.engine();
-        let number = self.shared.engine_number();
-        let is_too_soon = self.last_defrag_check.elapsed() < self.shared.options.checkpoint_interval;
-        if is_too_soon && !std::mem::take(&mut self.has_checkpoint) {
-            return;
-        }
-        self.last_defrag_check = Instant::now();
-        if self.obsolete.is_some() || self.postponed.is_some() || !engine.is_persistent() {
-            return;
-        }
-        let directory = &self.shared.directory;
-        let Ok(engine_bytes) = disk_bytes(&directory.engine(number)) else { return };
-        self.shared.counters.engine_bytes.store(engine_bytes, Ordering::Relaxed);
-        let options = &self.shared.options;
-        let stored = self.shared.stored_bytes.load(Ordering::Relaxed);
-        let other = options.engine.filter(|kind| kind.name() != engine.name());
-        let is_wasteful = self.defrag_policy.is_due(engine_bytes, stored, options.defrag_slack_bytes);
-        let is_shrinking = self.shared.known_stored_bytes().is_some_and(|bytes| {
-            self.defrag_policy.track_shrinking(bytes, is_wasteful, self.last_defrag_check)
-        });
-        let should_wait = is_shrinking && !self.shared.policy.is_short(&self.shared.sizes());
-        let is_due = other.is_some() && !self.defrag_policy.is_paused() || is_wasteful && !should_wait;
-        if !is_due {
-            return;
-        }
-        let pending = 2 * self.shared.buffer().bytes();
-        let Some(min_free) = defrag::required_free_bytes(directory, stored, pending, options.min_free_bytes)
-        else {
-            // Nothing has failed, so do not back off: deletes may free enough space at any time.
-            if !is_too_soon {
-                tracing::warn!(
-                    "defragmentation postponed: not enough free disk space for a copy of all rows"
-                );
-            }
-            return;
-        };
-        let Some(kind) = other.or_else(|| engine.name().parse().ok()) else { return };
-        let reason = if other.is_some() { "as configured" } else { "because it uses too much disk space" };
-        tracing::info!(
-            engine_bytes,
-            stored_bytes = stored,
-            to = kind.name(),
-            "copying all rows to a new engine, {reason}"
-        );
-        let next = defrag::next_engine_number(number, other);
-        match Defrag::start(directory, next, kind, min_free, options.engine_sizes()) {
-            Ok(defrag) => {
-                *self.shared.defrag_target() = Some(Arc::downgrade(&self.defrag.insert(defrag).engine));
-            }
-            Err(error) => return self.cancel_defrag(&error),
-        }
-        self.emit(Event::DefragStarted);
-    }
-
-    /// Cancels the defragmentation of the storage engine. The old engine stays in use.
-    fn cancel_defrag(&mut self, error: &dyn std::fmt::Display) {
-        tracing::warn!(%error, "defragmentation canceled; no data was lost, and it will be retried later");
-        self.defrag_policy.record_failure();
-        *self.shared.defrag_target() = None;
-        self.obsolete = self.defrag.take().map(Defrag::cancel);
-    }
-
-    /// Replaces the old engine with the new engine, to which the manifest already refers.
-    fn switch_engine(&mut self, Defrag { number, engine, .. }: Defrag) {
-        let (before, old) = self.shared.replace_engine(number, engine);
-        *self.shared.defrag_target() = None;
-        let path = self.shared.directory.engine(before);
-        // Delete the old engine later, because commits may be waiting for this checkpoint.
-        self.obsolete = Some(ObsoleteEngine { engine: old, path });
-        let engine_bytes = disk_bytes(&self.shared.directory.engine(number)).unwrap_or(0);
-        self.defrag_policy.record_success(engine_bytes, self.shared.known_stored_bytes().unwrap_or(0));
-        self.shared.counters.engine_bytes.store(engine_bytes, Ordering::Relaxed);
-        add(&self.shared.counters.defrags, 1);
-        tracing::info!(engine_bytes, "defragmented the engine");
-        self.emit(Event::DefragDone);
-    }
-
-    fn shutdown(self) {
-        for obsolete in self.defrag.map(Defrag::cancel).into_iter().chain(self.obsolete) {
-            let _ = obsolete.remove();
         }
     }
 
@@ -340,12 +189,12 @@ impl Checkpointer {
             None => policy.should_checkpoint(&sizes, if has_work { trigger } else { Trigger::Poll }),
         };
         if is_due && !self.shared.has_failed() {
-            self.checkpoint(trigger != Trigger::Caller);
+            self.checkpoint();
         }
     }
 
     /// Runs a new checkpoint, or repeats the postponed one.
-    fn checkpoint(&mut self, throttled: bool) {
+    fn checkpoint(&mut self) {
         self.emit(Event::CheckpointStarted);
         let is_repeated = self.postponed.is_some();
         // The size is that of the frozen rows only at the first attempt.
@@ -356,7 +205,7 @@ impl Checkpointer {
         else {
             return;
         };
-        match self.write(&snapshot, throttled) {
+        match self.write(&snapshot) {
             Ok(deleted_segments) => {
                 self.finish(&snapshot, stored);
                 // Freeing the files is slow, and would stall commits on the committer's thread.
@@ -369,10 +218,6 @@ impl Checkpointer {
                 if !is_repeated {
                     tracing::warn!(%error, "checkpoint postponed until disk space is freed; all data is in the log");
                 }
-                if self.defrag.is_some() {
-                    self.cancel_defrag(&error);
-                }
-                self.run.clear();
                 self.postponed = Some(Postponed { snapshot, at: Instant::now() });
             }
             Err(CheckpointError::Engine(error)) => self.shared.fail_engine(&error),
@@ -397,36 +242,27 @@ impl Checkpointer {
 
     /// Writes a snapshot to the engine and the manifest, and deletes the log before it. Returns the deleted segments,
     /// which use space until they are closed.
-    fn write(&mut self, snapshot: &Snapshot, throttled: bool) -> Result<Vec<File>, CheckpointError> {
-        let &Snapshot { ref frozen, sequence, log_end, ref totals, ref partitions } = snapshot;
-        self.flush_to_engine(frozen, partitions, sequence, throttled)?;
-        let run = std::mem::take(&mut self.run);
-        if let Some(defrag) = self.defrag.as_ref().filter(|_| !run.is_empty())
-            && let Err(error) = defrag.engine.apply(run)
-        {
-            self.cancel_defrag(&error);
-        }
+    fn write(&self, snapshot: &Snapshot) -> Result<Vec<File>, CheckpointError> {
+        let engine = self.shared.engine();
+        let ops = self.engine_ops(snapshot);
+        add(&self.shared.counters.checkpoint_rows, ops.len() as u64);
+        self.shared.call_engine(|| engine.apply(ops))?;
         self.emit(Event::EngineFilled);
-        self.shared.call_engine(|| self.shared.engine().sync())?;
-        let copied = self.copied_engine();
+        self.shared.call_engine(|| engine.sync())?;
         self.emit(Event::EngineSynced);
-        if self.shared.engine().is_persistent() {
-            let store_id = self.shared.store_id;
-            let engine = self.shared.engine_number();
-            self.write_manifest(
-                Manifest { store_id, sequence, replay_from: log_end, engine, totals: totals.clone() },
-                copied,
-            )?;
-            return self.call_committer(|reply| CommitterCommand::DeleteSegmentsBefore {
-                segment: log_end.segment,
-                reply,
-            });
+        if !engine.is_persistent() {
+            return Ok(Vec::new());
         }
-        Ok(Vec::new())
+        self.write_manifest(snapshot)?;
+        self.emit(Event::ManifestWritten);
+        self.call_committer(|reply| CommitterCommand::DeleteSegmentsBefore {
+            segment: snapshot.log_end.segment,
+            reply,
+        })
     }
 
     /// Completes a checkpoint that was written when the objects had the total size `stored`.
-    fn finish(&mut self, snapshot: &Snapshot, stored: Option<u64>) {
+    fn finish(&self, snapshot: &Snapshot, stored: Option<u64>) {
         let left = self.shared.replay_bytes.load(Ordering::Relaxed);
         self.shared.replay_bytes_left.store(left, Ordering::Relaxed);
         self.shared.buffer().drop_frozen();
@@ -438,74 +274,36 @@ impl Checkpointer {
         space.garbage = space.garbage.min(space.engine.bytes) + garbage;
         drop(space);
         self.shared.clear_obsolete_marker(snapshot.sequence);
-        self.has_checkpoint = true;
         add(&self.shared.counters.checkpoints, 1);
         self.emit(Event::CheckpointDone);
     }
 
-    /// Replaces the store's manifest file, and switches to the engine that a defragmentation has `copied`.
-    fn write_manifest(
-        &mut self,
-        mut manifest: Manifest,
-        copied: Option<Defrag>,
-    ) -> Result<(), CheckpointError> {
+    fn write_manifest(&self, snapshot: &Snapshot) -> Result<(), CheckpointError> {
+        let manifest = Manifest {
+            store_id: self.shared.store_id,
+            sequence: snapshot.sequence,
+            replay_from: snapshot.log_end,
+            engine: self.shared.engine.number,
+            totals: snapshot.totals.clone(),
+        };
         let paths = with_copy(self.shared.directory.manifest());
-        manifest.engine = copied.as_ref().map_or(manifest.engine, |copied| copied.number);
-        if let Err(error) = paths.iter().try_for_each(|path| write_temp(path, &manifest.encode())) {
-            self.defrag = self.defrag.take().or(copied);
-            return Err(CheckpointError::WriteManifest(error));
+        for path in &paths {
+            write_temp(path, &manifest.encode()).map_err(CheckpointError::WriteManifest)?;
         }
-        // If this fails, the manifest may refer to either engine, so both must stay.
-        paths.iter().try_for_each(|path| persist_temp(path)).map_err(CheckpointError::ReplaceManifest)?;
-        self.emit(Event::ManifestWritten);
-        if let Some(copied) = copied {
-            self.switch_engine(copied);
+        for path in &paths {
+            persist_temp(path).map_err(CheckpointError::ReplaceManifest)?;
         }
         Ok(())
     }
 
-    /// Syncs the new storage engine that a defragmentation is filling and returns the defragmentation, if all
-    /// rows have been copied and the sync succeeds.
-    fn copied_engine(&mut self) -> Option<Defrag> {
-        let copied = self.defrag.take_if(|defrag| defrag.is_copied())?;
-        match copied.engine.sync() {
-            Ok(()) => Some(copied),
-            Err(error) => {
-                self.defrag = Some(copied);
-                self.cancel_defrag(&error);
-                None
-            }
-        }
-    }
-
-    fn flush_to_engine(
-        &mut self,
-        frozen: &Memtable,
-        partitions: &BTreeMap<PartitionId, Option<PartitionState>>,
-        sequence: u64,
-        throttled: bool,
-    ) -> Result<(), CheckpointError> {
+    fn engine_ops(&self, snapshot: &Snapshot) -> Vec<EngineOp> {
+        let &Snapshot { ref frozen, ref partitions, sequence, .. } = snapshot;
         let mut ops = Vec::new();
-        let mut bytes = 0;
-        let mut started_at = Instant::now();
-        let ingests_runs = self.shared.engine().verifies_checksums();
-        if ingests_runs {
-            self.shared.buffer().set_checkpoint_progress(INGEST_PROGRESS);
-        }
         // Do not lock the buffer for each row. This thread has a low priority, and if it is preempted while it
         // holds the lock, all reads and commits wait.
         let chunked = self.shared.buffer().filters.chunked();
         for (number, (name, pending)) in frozen.objects.iter().enumerate() {
-            bytes += self.object_ops(name, pending, chunked.as_ref(), chunk_id(sequence, number), &mut ops);
-            if !ingests_runs && (ops.len() >= MAX_WRITE_ROWS || bytes >= MAX_WRITE_BYTES) {
-                self.apply(std::mem::take(&mut ops))?;
-                self.shared.buffer().set_checkpoint_progress(number as f64 / frozen.objects.len() as f64);
-                bytes = 0;
-                if throttled {
-                    self.throttle(started_at.elapsed());
-                }
-                started_at = Instant::now();
-            }
+            self.object_ops(name, pending, chunked.as_ref(), chunk_id(sequence, number), &mut ops);
         }
         let split = partitions.iter().filter(|(_, state)| state.is_none());
         ops.extend(split.map(|(partition, _)| EngineOp::Remove(rows::partition_key(*partition))));
@@ -523,17 +321,9 @@ impl Checkpointer {
         for (partition, state) in partitions.iter().filter_map(|(id, state)| Some((id, state.as_ref()?))) {
             put(rows::partition_key(*partition), &rows::encode_partition(state));
         }
+        // The checkpoint marker comes last, so that its presence proves that all other rows were written.
         put(rows::checkpoint_key(), &sequence.to_le_bytes());
-        if ingests_runs {
-            return self.apply(ops);
-        }
-        let mark = ops.pop();
-        while !ops.is_empty() {
-            let rest = ops.split_off(ops.len().min(MAX_WRITE_ROWS));
-            self.apply(std::mem::replace(&mut ops, rest))?;
-        }
-        // Write the checkpoint marker last, so that its presence proves that all other rows were written.
-        self.apply(mark.into_iter().collect())
+        ops
     }
 
     /// Sleeps to leave CPU time and disk bandwidth for client requests, unless the buffer is at least half
@@ -544,23 +334,7 @@ impl Checkpointer {
         }
     }
 
-    fn apply(&mut self, ops: Vec<EngineOp>) -> Result<(), CheckpointError> {
-        add(&self.shared.counters.checkpoint_rows, ops.len() as u64);
-        match &self.defrag {
-            // These operations are written as one run at the end of the checkpoint.
-            Some(defrag) if defrag.engine.verifies_checksums() => self.run.extend(ops.iter().cloned()),
-            Some(defrag) => {
-                if let Err(error) = defrag.engine.apply(ops.clone()) {
-                    self.cancel_defrag(&error);
-                }
-            }
-            None => {}
-        }
-        Ok(self.shared.call_engine(|| self.shared.engine().apply(ops))?)
-    }
-
-    /// Adds the storage engine operations that store one object during a checkpoint. Returns the approximate
-    /// number of bytes.
+    /// Adds the operations that store one object.
     fn object_ops(
         &self,
         name: &RowKey,
@@ -568,7 +342,7 @@ impl Checkpointer {
         chunked: Option<&Filter>,
         id: u64,
         ops: &mut Vec<EngineOp>,
-    ) -> usize {
+    ) {
         let key = name.engine_key();
         let hash = name.filter_hash();
         let had_chunks = hash.is_some_and(|hash| chunked.is_none_or(|chunked| chunked.may_contain(hash)));
@@ -580,16 +354,12 @@ impl Checkpointer {
             rows::remove_chunks(&key, &header, ops);
         }
         match pending {
-            BufferedRow::Removed => {
-                ops.push(EngineOp::Remove(key));
-                0
-            }
+            BufferedRow::Removed => ops.push(EngineOp::Remove(key)),
             BufferedRow::Data { digest, value } => {
                 if let Some(hash) = hash.filter(|_| rows::is_chunked(value.len())) {
                     self.shared.buffer().filters.insert_chunked(hash);
                 }
                 rows::put_data(key, *digest, value, id, ops);
-                value.len()
             }
         }
     }

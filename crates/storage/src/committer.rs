@@ -29,6 +29,7 @@ use crate::error::CommitError;
 use crate::events::{CommitEvent, DiskPressure};
 use crate::reference::PreviousRows;
 use crate::shared::Shared;
+use crate::space::SpacePolicy;
 use crate::stats::add;
 
 /// The maximum time until a batch that did not request a sync is synced.
@@ -46,10 +47,6 @@ const DISK_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// The lag of the checkpoint behind incoming writes above which writes are throttled. See
 /// [`crate::buffer::Buffer::checkpoint_lag`].
 const THROTTLE_LAG_THRESHOLD: f64 = 0.25;
-
-/// The progress that is assumed throughout a checkpoint that the engine ingests in one call. If a checkpoint starts at a
-/// quarter of the buffer, writes are then throttled only once the next one is due.
-pub(crate) const INGEST_PROGRESS: f64 = 0.25;
 
 /// Returns how long to delay a commit log write of `bytes` bytes, given how far checkpoints lag behind
 /// incoming writes.
@@ -444,7 +441,7 @@ impl Committer {
             let policy = self.shared.policy;
             let sizes = self.shared.sizes();
             let may_commit = policy.may_commit(&sizes, bytes.max(DISK_CHECK_INTERVAL_BYTES));
-            self.compaction_lag = policy.compaction_lag(&sizes);
+            self.compaction_lag = SpacePolicy::compaction_lag(&sizes);
             self.disk_checked_at = may_commit.then(Instant::now);
             self.bytes_since_disk_check = 0;
         }
@@ -511,37 +508,36 @@ mod tests {
 
     #[test]
     fn writes_slow_down_before_checkpoints_wait_for_compaction() {
-        use crate::space::{BACKLOG_TABLES, Sizes, SpacePolicy};
-        let policy = SpacePolicy::new(&crate::options::Options::new(None, 0));
-        let millis_per_megabyte = |pending_tables, is_compaction_paused| {
-            let engine = gramme_engine::Usage { pending_tables, ..Default::default() };
+        use crate::space::Sizes;
+        let millis_per_megabyte = |pending_runs, is_compaction_paused| {
+            let engine = gramme_engine::Usage { pending_runs, ..Default::default() };
             let sizes =
                 Sizes { free: SpacePolicy::UNLIMITED, engine, is_compaction_paused, ..Sizes::default() };
-            compaction_delay(policy.compaction_lag(&sizes), 1_000_000).as_millis()
+            compaction_delay(SpacePolicy::compaction_lag(&sizes), 1_000_000).as_millis()
         };
         assert_eq!(
-            [4, 12, 16, BACKLOG_TABLES, 32, 56, 60, 200].map(|tables| millis_per_megabyte(tables, false)),
+            [4, 12, 16, 20, 32, 56, 60, 200].map(|runs| millis_per_megabyte(runs, false)),
             [0, 0, 40, 80, 160, 640, 806, 806]
         );
-        assert_eq!(millis_per_megabyte(BACKLOG_TABLES, true), 0, "a delay would not help");
+        assert_eq!(millis_per_megabyte(20, true), 0, "a delay would not help");
     }
 
     /// With the smallest buffers, 5 MB/s cause about one checkpoint per second, and a compaction can take half a minute.
     /// Writes then get slower than that rate, but checkpoints must continue.
     #[test]
     fn long_compaction_does_not_stop_writes_of_small_node() {
-        use crate::space::{Sizes, SpacePolicy, Trigger};
+        use crate::space::{Sizes, Trigger};
         let policy = SpacePolicy::new(&crate::options::Options::new(None, 0));
-        let mut pending_tables = 4;
+        let mut pending_runs = 4;
         let mut elapsed = Duration::ZERO;
         while elapsed < Duration::from_secs(45) {
-            let engine = gramme_engine::Usage { pending_tables, ..Default::default() };
+            let engine = gramme_engine::Usage { pending_runs, ..Default::default() };
             let sizes = Sizes { free: SpacePolicy::UNLIMITED, engine, ..Sizes::default() };
             let may_checkpoint = |trigger| policy.should_checkpoint(&sizes, trigger);
             assert!([Trigger::Size, Trigger::Caller].into_iter().all(may_checkpoint), "after {elapsed:?}");
-            elapsed +=
-                compaction_delay(policy.compaction_lag(&sizes), 4_000_000).max(Duration::from_millis(800));
-            pending_tables += 1;
+            elapsed += compaction_delay(SpacePolicy::compaction_lag(&sizes), 4_000_000)
+                .max(Duration::from_millis(800));
+            pending_runs += 1;
         }
     }
 
@@ -550,7 +546,6 @@ mod tests {
         let options = crate::options::Options::new(None, 0);
         let mut buffer = crate::buffer::Buffer::default();
         buffer.freeze(gramme_log::raw::Position::default());
-        buffer.set_checkpoint_progress(INGEST_PROGRESS);
         let value = bytes::Bytes::from(vec![0; 1 << 20]);
         for number in 0..40_u8 {
             let op = crate::batch::BatchOp::Meta { name: vec![number].into(), value: value.clone() };

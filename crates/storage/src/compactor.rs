@@ -17,8 +17,6 @@ use crate::stats::{add, read};
 const BACKOFF_FACTOR: u32 = 10;
 /// The longest backoff. A job can take arbitrarily long if the disk or the process stalls.
 const MAX_BACKOFF: Duration = Duration::from_secs(3_600);
-/// The pause after a compaction has run out of space, unless the sizes show that it has a better chance.
-const NO_SPACE_BACKOFF: Duration = Duration::from_secs(600);
 /// The time without commits and reads after which compactions no longer pause.
 const IDLE_TIME: Duration = Duration::from_secs(1);
 
@@ -27,15 +25,14 @@ pub(crate) struct Compactor {
     supervisor: Supervisor,
     /// The time before which no compaction starts.
     retry_at: Instant,
-    /// The sizes after the last compaction, if it ran out of space.
-    too_large: Option<Sizes>,
-    /// The times before which no pending tables are merged, and no pass starts.
-    merge_at: Instant,
+    /// The amount by which the engine has grown during the current compactions, which they leave as garbage if they fail.
+    copied_bytes: u64,
+    /// The time before which no pass starts.
     pass_at: Instant,
     /// The cause of the last failure, if no compaction has succeeded since. Only changes are logged.
     last_fault: Option<Fault>,
     pass: Option<Pass>,
-    /// Whether any table may hold garbage that the sizes omit, as after a restart or a failed pass.
+    /// Whether any table may hold garbage that the sizes omit, as after a restart or a failed job.
     has_unknown_garbage: bool,
     /// The allowance at the start of the last pass, in bytes. That pass has skipped the tables that needed more.
     last_allowance: u64,
@@ -86,8 +83,7 @@ impl Compactor {
             shared,
             supervisor,
             retry_at,
-            too_large: None,
-            merge_at: retry_at,
+            copied_bytes: 0,
             pass_at: retry_at,
             last_fault: None,
             pass: None,
@@ -102,58 +98,39 @@ impl Compactor {
         while !self.shared.is_stopping.load(Ordering::Acquire) && !self.shared.has_failed() {
             self.shared.adjust_reserve();
             let has_compacted = self.compact();
-            self.merge_pending();
             if !self.reclaim() && !has_compacted {
                 std::thread::park_timeout(SPACE_CHECK_INTERVAL);
             }
         }
     }
 
-    /// Runs one compaction on each engine, if one is due and allowed. Returns `true` if more may be due.
+    /// Runs one step of a compaction, if one is due and fits. Returns `true` if it did.
     fn compact(&mut self) -> bool {
         let started_at = Instant::now();
-        if self.too_large.take_if(|then| SpacePolicy::may_fit_now(then, &self.shared.sizes())).is_some() {
-            self.retry_at = started_at;
+        if started_at < self.retry_at {
+            return false;
         }
-        self.shared.space().is_compaction_paused = started_at < self.retry_at;
         let before = self.shared.sizes();
-        let engine = self.shared.engine();
-        let target = self.shared.defrag_target().as_ref().and_then(std::sync::Weak::upgrade);
-        let compact = || {
-            let mut has_compacted = false;
-            for engine in [Some(&engine), target.as_ref()].into_iter().flatten() {
-                engine.clean_up()?;
-                has_compacted |=
-                    self.shared.policy.may_compact(&before) && engine.compact(&self.supervisor)?;
-            }
-            Ok(has_compacted)
-        };
-        let Some(has_compacted) = self.finish(compact()) else {
-            // A quota, or a shortage that is already over, does not show in the sizes.
-            let sizes = self.shared.sizes();
-            self.too_large = (self.last_fault == Some(Fault::NoSpace) && self.shared.policy.is_short(&sizes))
-                .then_some(sizes);
-            self.retry_at = self
-                .too_large
-                .map_or_else(|| after_backoff(started_at), |_| Instant::now() + NO_SPACE_BACKOFF);
+        let compacted =
+            self.shared.engine().compact(self.shared.policy.compaction_space(&before), &self.supervisor);
+        let Some(has_compacted) = self.finish(compacted) else {
+            self.retry_at = after_backoff(started_at);
+            self.has_unknown_garbage |= std::mem::take(&mut self.copied_bytes) > 0;
             self.shared.space().is_compaction_paused = true;
             return false;
         };
         let mut space = self.shared.space();
-        space.garbage = space.garbage.saturating_sub(before.engine.bytes.saturating_sub(space.engine.bytes));
+        space.is_compaction_paused = !has_compacted && before.engine.pending_runs > 0;
+        // Only what exceeds the copies of earlier steps was garbage.
+        let freed = before.engine.bytes.saturating_sub(space.engine.bytes);
+        space.garbage = space.garbage.saturating_sub(freed.saturating_sub(self.copied_bytes));
+        self.copied_bytes = match has_compacted {
+            true => (self.copied_bytes + space.engine.bytes).saturating_sub(before.engine.bytes),
+            false => 0,
+        };
         self.last_fault.take_if(|_| has_compacted);
         add(&self.shared.counters.compactions, has_compacted.into());
         has_compacted
-    }
-
-    fn merge_pending(&mut self) {
-        let started_at = Instant::now();
-        if started_at >= self.merge_at
-            && let Some(max_bytes) = self.shared.policy.merge_limit(&self.shared.sizes())
-            && self.finish(self.shared.engine().merge_pending(max_bytes, &self.supervisor)).is_none()
-        {
-            self.merge_at = after_backoff(started_at);
-        }
     }
 
     /// Runs one step of a pass over the tables, if a pass is due or in progress. Returns `true` if it did.
@@ -173,7 +150,7 @@ impl Compactor {
         }
         if pass.queue.is_empty() {
             add(&self.shared.counters.reclaims, 1);
-            self.has_unknown_garbage = pass.has_failed;
+            self.has_unknown_garbage |= pass.has_failed;
             self.pass_at = if pass.has_failed { after_backoff(pass.progressed_at) } else { self.pass_at };
         } else {
             self.pass = Some(pass);
@@ -194,6 +171,7 @@ impl Compactor {
             .filter(|_| now >= self.pass_at)?;
         tracing::debug!(?sizes, "disk space is short; reclaiming overwritten and deleted rows");
         self.last_allowance = allowance;
+        self.has_unknown_garbage = false;
         let mut space = self.shared.space();
         space.garbage = 0;
         space.is_reclaiming = policy.reclaim(&sizes).is_some();
@@ -208,8 +186,6 @@ impl Compactor {
             if is_new && !self.shared.is_stopping.load(Ordering::Acquire) {
                 tracing::warn!(%error, "compaction postponed; no data was lost, and it will be retried");
             }
-            // Otherwise the next open deletes them.
-            let _ = self.shared.engine().clean_up();
         }
         if let Err(error) = self.shared.measure_engine() {
             self.shared.fail_engine(&error);
@@ -256,6 +232,10 @@ mod tests {
             Ok(())
         }
 
+        fn write_space(&self, row_bytes: u64) -> u64 {
+            row_bytes
+        }
+
         fn sync(&self) -> Result<(), EngineError> {
             Ok(())
         }
@@ -278,10 +258,10 @@ mod tests {
 
     fn compactor(directory: &tempfile::TempDir, fault: Option<Fault>) -> Compactor {
         let directory = Directory::lock(directory.path()).expect("a lock");
-        let engine = Arc::new(LargeTables(fault));
+        let engine = crate::shared::OpenEngine { number: 0, rows: Arc::new(LargeTables(fault)) };
         let options = Options::new(None, 0);
         let hooks = Hooks::on_commit(|_| ());
-        let shared = Shared::new(directory, options, [0; 16], (0, engine), Buffer::default(), hooks);
+        let shared = Shared::new(directory, options, [0; 16], engine, Buffer::default(), hooks);
         shared.measure_engine().expect("a size");
         Compactor::new(Arc::new(shared))
     }

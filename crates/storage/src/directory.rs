@@ -69,7 +69,7 @@ impl Directory {
     }
 
     /// Returns the directory of the storage engine instance with the given number. Number 0 is the original
-    /// engine; defragmentation creates higher numbers.
+    /// engine; a repair that replaces the engine creates higher numbers.
     pub(crate) fn engine(&self, number: u64) -> PathBuf {
         engine_path(&self.path, number)
     }

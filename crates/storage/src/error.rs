@@ -33,9 +33,15 @@ pub enum OpenError {
     /// A part of the store is intact, but needs a newer version of Gramme.
     #[error(transparent)]
     NewerFormat(#[from] NewerFormatError),
-    /// The store was created with incompatible options.
-    #[error("the store in {path} was created with {found}, not {expected}")]
-    Mismatch { path: PathBuf, found: String, expected: String },
+    /// The store was created with another engine.
+    #[error(
+        "the store in {path} uses the engine {found}, not {expected}; nothing was changed. Remove the setting `engine`, or \
+         replace this node with a new one"
+    )]
+    OtherEngine { path: PathBuf, found: &'static str, expected: &'static str },
+    /// The store was created with another size of its Merkle trees.
+    #[error("the store in {path} was created with 2^{found} leaves per partition, not 2^{expected}")]
+    OtherLeafBits { path: PathBuf, found: u8, expected: u8 },
     /// The engine failed.
     #[error(transparent)]
     Engine(#[from] EngineError),
@@ -70,7 +76,8 @@ impl OpenError {
             | Self::Exists(_)
             | Self::Split(_)
             | Self::NewerFormat(_)
-            | Self::Mismatch { .. } => Fault::Other,
+            | Self::OtherEngine { .. }
+            | Self::OtherLeafBits { .. } => Fault::Other,
         }
     }
 

@@ -18,7 +18,7 @@ pub enum CommitEvent {
     Failed { from: u64, through: u64, error: CommitError },
 }
 
-/// A stage of a checkpoint or defragmentation, reported for metrics and tests.
+/// A stage of a checkpoint, reported for metrics and tests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Event {
     /// A checkpoint has started.
@@ -31,14 +31,6 @@ pub enum Event {
     ManifestWritten,
     /// The checkpoint is complete.
     CheckpointDone,
-    /// A defragmentation has started.
-    DefragStarted,
-    /// The defragmentation has copied all rows to the new storage engine. The next checkpoint replaces the
-    /// old engine with the new one.
-    DefragCopied,
-    /// A defragmentation has finished, and the new storage engine with the copied rows has replaced the old
-    /// one.
-    DefragDone,
 }
 
 /// Callbacks for the store's events. They run on the store's threads, so they must be fast and must not call
@@ -47,7 +39,7 @@ pub struct Hooks {
     /// A callback that is told when submitted write batches have been written, have been synced, or have
     /// failed.
     pub on_commit: Box<dyn Fn(CommitEvent) + Send + Sync>,
-    /// Receives the stages of checkpoints and defragmentations.
+    /// Receives the stages of checkpoints.
     pub on_event: Box<dyn Fn(Event) + Send + Sync>,
 }
 

@@ -7,7 +7,6 @@ mod checkpoint;
 mod committer;
 mod compactor;
 mod corruption_marker;
-mod defrag;
 mod directory;
 mod error;
 mod events;

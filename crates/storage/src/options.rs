@@ -15,14 +15,11 @@ pub(crate) struct CheckpointLimits {
     pub(crate) interval: Duration,
 }
 
-/// Configuration options for a store. All options except `leaf_bits` can change when the store is reopened.
+/// Configuration options for a store. All options except `engine` and `leaf_bits` can change when the store is reopened.
 #[derive(Clone, Copy, Debug)]
 pub struct Options {
     /// The storage engine to use. `None` keeps the store's current engine, or selects the default for a new
     /// store.
-    ///
-    /// If the store has a different engine, its rows are copied online, and the store switches to the new
-    /// engine when the copy is complete.
     pub engine: Option<EngineKind>,
     /// The number of hash bits, after the partition prefix, that select a Merkle leaf. Fixed when the store
     /// is created.
@@ -62,9 +59,6 @@ pub struct Options {
     /// Below this amount, the caller should accept no additional data, below three quarters of it only
     /// deletes, and below half of it no writes at all ([`Store::disk_pressure`](crate::Store::disk_pressure)).
     pub min_free_bytes: u64,
-    /// The number of bytes by which the storage engine's files may exceed three times the size of the stored
-    /// objects before the engine is defragmented.
-    pub defrag_slack_bytes: u64,
     /// The highest cluster version that the caller can read. A store to which a batch with a higher version was ever
     /// written does not open.
     pub supported_version: ClusterVersion,
@@ -88,7 +82,6 @@ impl Options {
             has_checkpoint_jitter: false,
             segment_bytes: 32 << 20,
             min_free_bytes: 64 << 20,
-            defrag_slack_bytes: 32 << 20,
             supported_version: ClusterVersion::LATEST,
         }
     }
@@ -133,7 +126,6 @@ impl Options {
             table_bytes: self.table_bytes.min(size / 32),
             segment_bytes: self.segment_bytes.min(size / 64),
             min_free_bytes: self.min_free_bytes.min(size / 8),
-            defrag_slack_bytes: self.defrag_slack_bytes.min(size / 16),
             ..self
         }
     }

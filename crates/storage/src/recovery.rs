@@ -9,7 +9,6 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use gramme_base::NewerFormatError;
 use gramme_engine::{Engine, EngineError, EngineKind, EngineOp, Fault, scan_prefix};
 use gramme_log::raw::{self as log, LogWriter};
 use gramme_ring::PartitionId;
@@ -17,14 +16,13 @@ use gramme_ring::PartitionId;
 use crate::batch::{BatchOp, WriteBatch};
 use crate::buffer::Buffer;
 use crate::corruption_marker::CorruptionMarker;
-use crate::defrag;
 use crate::directory::{Directory, Identity};
 use crate::error::OpenError;
 use crate::manifest::Manifest;
 use crate::options::Options;
 use crate::rows;
 use crate::salvage::EngineFiles;
-use crate::shared::RepairCondition;
+use crate::shared::{OpenEngine, RepairCondition};
 use crate::verify::{ALL_HASHES, Corruption, VerifyReport, sum_leaves, verify};
 
 /// The time after which a repair that has failed is tried again. Each attempt restarts the node.
@@ -32,8 +30,7 @@ pub const REPAIR_BACKOFF: Duration = Duration::from_secs(600);
 
 pub(crate) struct RecoveredStore {
     pub(crate) identity: Identity,
-    /// The recovered store's storage engine instance and the number of its directory.
-    pub(crate) engine: (u64, Arc<dyn Engine>),
+    pub(crate) engine: OpenEngine,
     pub(crate) buffer: Buffer,
     pub(crate) log: LogWriter,
     pub(crate) verification: VerifyReport,
@@ -132,7 +129,7 @@ impl RecoveredStore {
         }
         let mut meta = BTreeMap::new();
         let lost_metadata = !load_meta(engine.as_ref(), &buffer, &mut meta)?;
-        let engine = (manifest.engine, engine);
+        let engine = OpenEngine { number: manifest.engine, rows: engine };
         let repair = Repair::NotNeeded;
         let recovered = Self { identity, engine, buffer, log, verification, meta, lost_metadata, repair };
         match marker {
@@ -192,7 +189,7 @@ impl RecoveredStore {
     fn retain_meta(&mut self, keep: fn(&[u8]) -> bool) -> Result<(), EngineError> {
         self.buffer.retain_meta(keep);
         self.meta.retain(|name, _| keep(name));
-        let engine = self.engine.1.as_ref();
+        let engine = self.engine.rows.as_ref();
         let mut rows = Vec::new();
         scan_prefix(engine, &rows::meta_prefix(), &mut |key, _| {
             rows.extend((!self.meta.contains_key(&key[1..])).then(|| EngineOp::Remove(key.to_vec())));
@@ -210,8 +207,7 @@ fn open(
     marker: &mut Option<CorruptionMarker>,
 ) -> Result<Arc<dyn Engine>, OpenError> {
     let path = directory.path();
-    let unknown = || NewerFormatError::new(directory.engine(manifest.engine).display());
-    let kind = defrag::engine_kind(manifest.engine, identity.engine).ok_or_else(unknown)?;
+    let kind = identity.engine;
     check_options(path, kind, identity.leaf_bits, options)?;
     if manifest.store_id != identity.id {
         return Err(OpenError::corrupt(directory.manifest(), "the manifest belongs to another store"));
@@ -270,21 +266,22 @@ fn replay(
 }
 
 /// Checks that `options` are compatible with the store.
-///
-/// `leaf_bits` must match. The engine may change, but not to or from the memory engine, whose data is only in
-/// the log.
 fn check_options(path: &Path, kind: EngineKind, leaf_bits: u8, options: &Options) -> Result<(), OpenError> {
-    let expected = options.engine.unwrap_or(kind);
-    let is_memory = |kind| kind == EngineKind::Memory;
-    if leaf_bits == options.leaf_bits && is_memory(kind) == is_memory(expected) {
-        return Ok(());
+    if let Some(expected) = options.engine.filter(|expected| *expected != kind) {
+        return Err(OpenError::OtherEngine {
+            path: path.to_owned(),
+            found: kind.name(),
+            expected: expected.name(),
+        });
     }
-    let describe = |engine: &str, bits| format!("engine {engine} and 2^{bits} leaves per partition");
-    Err(OpenError::Mismatch {
-        path: path.to_owned(),
-        found: describe(kind.name(), leaf_bits),
-        expected: describe(expected.name(), options.leaf_bits),
-    })
+    if leaf_bits != options.leaf_bits {
+        return Err(OpenError::OtherLeafBits {
+            path: path.to_owned(),
+            found: leaf_bits,
+            expected: options.leaf_bits,
+        });
+    }
+    Ok(())
 }
 
 /// Loads the partition records from the engine and their totals from the manifest. Returns the partitions

@@ -113,15 +113,15 @@ fn hash_of(key: &[u8]) -> Option<u64> {
 
 /// Returns the key hashes of the data rows and chunks whose engine keys lie between `first` and `last`, inclusive.
 #[cfg(feature = "fjall")]
-pub(crate) fn hashes_between(first: &[u8], last: Option<&[u8]>) -> Vec<std::ops::RangeInclusive<u64>> {
+pub(crate) fn hashes_between(first: &[u8], last: &[u8]) -> Vec<std::ops::RangeInclusive<u64>> {
     let padded_hash = |key: &[u8], padding: u8| {
         u64::from_be_bytes(std::array::from_fn(|at| key.get(1 + at).copied().unwrap_or(padding)))
     };
     let hashes = |tag: u8| {
-        let overlaps = first.first() <= Some(&tag) && last.is_none_or(|last| last.first() >= Some(&tag));
+        let overlaps = first.first() <= Some(&tag) && last.first() >= Some(&tag);
         let from = if first.first() == Some(&tag) { padded_hash(first, 0) } else { 0 };
-        let last = last.filter(|last| last.first() == Some(&tag));
-        overlaps.then_some(from..=last.map_or(u64::MAX, |last| padded_hash(last, u8::MAX)))
+        let to = if last.first() == Some(&tag) { padded_hash(last, u8::MAX) } else { u64::MAX };
+        overlaps.then_some(from..=to)
     };
     [TAG_DATA, TAG_CHUNK].into_iter().filter_map(hashes).collect()
 }

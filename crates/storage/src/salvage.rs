@@ -12,14 +12,17 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use gramme_engine::{Engine, EngineError, EngineKind, EngineOp, EngineSizes, Fault, disk_bytes};
+use gramme_log::raw::{create_private_dir, remove_directory, sync_directory};
 use gramme_ring::PartitionId;
 
 use crate::corruption_marker::CorruptionMarker;
-use crate::defrag::{Defrag, next_engine_number};
 use crate::directory::Directory;
 use crate::error::OpenError;
 use crate::manifest::Manifest;
 use crate::rows;
+
+/// The size of the rows that are copied to a new engine at once.
+const COPY_BYTES: usize = 4 << 20;
 
 /// The files of the engine that the manifest refers to.
 pub(crate) struct EngineFiles<'a> {
@@ -72,8 +75,8 @@ impl EngineFiles<'_> {
             let gaps = repair.copy_intact_rows()?;
             let mut hashes = Vec::new();
             for lost in &gaps {
-                self.record_loss(marker, &lost.first, lost.last.as_deref());
-                hashes.extend(rows::hashes_between(&lost.first, lost.last.as_deref()));
+                self.record_loss(marker, &lost.first, &lost.last);
+                hashes.extend(rows::hashes_between(&lost.first, &lost.last));
             }
             // The keys of earlier losses are unknown, and so is the damage of a table whose blocks all seem intact.
             marker.lost_hashes = (!had_losses && !gaps.is_empty()).then_some(hashes);
@@ -96,10 +99,9 @@ impl EngineFiles<'_> {
             // Before the first checkpoint, the log has everything.
             marker.lost_metadata |= self.manifest.sequence > 0;
         }
-        let number = next_engine_number(self.manifest.engine, None);
+        let number = self.manifest.engine + 1;
         // An unfinished copy must not fill the disk.
-        let remove_copy =
-            |_: &EngineError| drop(gramme_log::raw::remove_directory(&self.directory.engine(number)));
+        let remove_copy = |_: &EngineError| drop(remove_directory(&self.directory.engine(number)));
         let copy = self.copy_readable_rows(number, old.as_deref(), marker).inspect_err(remove_copy)?;
         drop(old);
         marker.needs_rebuild = false;
@@ -115,28 +117,46 @@ impl EngineFiles<'_> {
         old: Option<&dyn Engine>,
         marker: &mut CorruptionMarker,
     ) -> Result<Arc<dyn Engine>, EngineError> {
-        let mut defrag = Defrag::start(self.directory, number, self.kind, 0, self.sizes)?;
-        while let Some(old) = old.filter(|_| !defrag.is_copied()) {
-            if unless_corrupt(defrag.copy_batch(old)?.map_or(Ok(()), Err))?.is_none() {
-                let [first, last] = defrag.skip_unreadable(old)?;
-                self.record_loss(marker, &first, Some(&last));
+        let path = self.directory.engine(number);
+        // The manifest must never refer to a directory that a power loss could remove.
+        remove_directory(&path)
+            .and_then(|()| create_private_dir(&path))
+            .and_then(|()| sync_directory(self.directory.path()))
+            .map_err(|error| EngineError::io(self.kind.name(), "create a directory", &error))?;
+        let copy = self.kind.create(&path, self.sizes)?;
+        let mut next = Some(Vec::new());
+        while let Some(old) = old
+            && let Some(first) = next
+        {
+            let mut ops = Vec::new();
+            let mut bytes = 0;
+            let read = old.range(&first, None, &mut |key, value| {
+                bytes += key.len() + value.len();
+                ops.push(EngineOp::Put(key.to_vec(), value.to_vec()));
+                bytes < COPY_BYTES
+            });
+            let unread = ops.last().map_or(first, |last| [last.key(), &[0]].concat());
+            copy.apply(ops)?;
+            if unless_corrupt(read)?.is_some() {
+                next = (bytes >= COPY_BYTES).then_some(unread);
+            } else {
+                next = next_readable_key(old, &unread)?;
+                self.record_loss(marker, &unread, next.as_deref().unwrap_or(&[u8::MAX]));
             }
         }
         let name = rows::checkpoint_key();
         let checkpoint_row = rows::append_checksum(&name, &self.manifest.sequence.to_le_bytes());
-        defrag.engine.apply(vec![EngineOp::Put(name, checkpoint_row)])?;
-        defrag.engine.sync()?;
-        Ok(defrag.engine)
+        copy.apply(vec![EngineOp::Put(name, checkpoint_row)])?;
+        copy.sync()?;
+        Ok(copy)
     }
 
     /// Records that the rows from `first` to `last` may be missing or out of date.
     ///
     /// The verification finds most affected objects by itself, but no rows without versions, index rows or records.
-    fn record_loss(&self, marker: &mut CorruptionMarker, first: &[u8], last: Option<&[u8]>) {
+    fn record_loss(&self, marker: &mut CorruptionMarker, first: &[u8], last: &[u8]) {
         // Whether the range includes a key whose prefix lies between `from` and `to`.
-        let overlaps = |from: &[u8], to: &[u8]| {
-            last.is_none_or(|last| from <= last) && first[..first.len().min(to.len())] <= *to
-        };
+        let overlaps = |from: &[u8], to: &[u8]| from <= last && first[..first.len().min(to.len())] <= *to;
         marker.lost_rows = true;
         marker.lost_metadata |= overlaps(&rows::meta_prefix(), &rows::meta_prefix());
         let is_affected = |partition: &&PartitionId| {
@@ -158,7 +178,7 @@ impl EngineFiles<'_> {
 
     fn check_space(&self, copied_bytes: u64) -> Result<(), OpenError> {
         let bytes = space_for_copy(copied_bytes);
-        // An interrupted repair or defragmentation may have left its copy.
+        // An interrupted repair may have left its copy.
         self.directory.remove_other_engines(self.manifest.engine);
         if self.directory.is_nearly_full(bytes) {
             return Err(OpenError::NoSpaceToRepair { path: self.directory.path().to_owned(), bytes });
@@ -167,21 +187,50 @@ impl EngineFiles<'_> {
     }
 
     fn open_unchecked(&self) -> Result<Arc<dyn Engine>, EngineError> {
-        let path = self.path();
-        let name = self.kind.name();
-        // The memory engine's directory is empty, so it may be omitted when a store is copied.
-        if self.kind != EngineKind::Memory
-            && !path.try_exists().map_err(|error| EngineError::io(name, "open", &error))?
-        {
-            return Err(EngineError::corruption(name, "open", "the engine directory is missing"));
-        }
-        self.kind.check_files(&path)?;
-        self.kind.open(&path, self.sizes)
+        self.kind.open(&self.path(), self.sizes)
     }
 
     fn path(&self) -> PathBuf {
         self.directory.engine(self.manifest.engine)
     }
+}
+
+/// Searches for the key after the corrupt rows at `first`. Returns `None` if they reach the end.
+fn next_readable_key(from: &dyn Engine, first: &[u8]) -> Result<Option<Vec<u8>>, EngineError> {
+    let reads_at = |key: &[u8]| match from.range(key, None, &mut |_, _| false) {
+        Err(error) if error.fault != Fault::Corrupt => Err(error),
+        result => Ok(result.is_ok()),
+    };
+    // Keys with the same hash differ only near the end. Find a key prefix that covers the corrupt range.
+    let mut shared = first;
+    while let Some(end) = gramme_engine::prefix_end(shared)
+        && !reads_at(&end)?
+    {
+        shared = &shared[..end.len() - 1];
+    }
+    // Sixteen more bytes are enough to distinguish two keys.
+    let start = first[shared.len()..]
+        .iter()
+        .chain(&[0; 16])
+        .take(16)
+        .fold(0, |number, byte| number << 8 | u128::from(*byte));
+    let key_at = |distance: u128| {
+        let bytes = start.saturating_add(distance).to_be_bytes();
+        let end = bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
+        [shared, &bytes[..end]].concat()
+    };
+    let reads = |distance| reads_at(&key_at(distance));
+    let mut bad = 0;
+    let mut good = 1;
+    while good < u128::MAX - start && !reads(good)? {
+        bad = good;
+        good = good.saturating_mul(2);
+    }
+    while good - bad > 1 {
+        let middle = bad + (good - bad) / 2;
+        if reads(middle)? { good = middle } else { bad = middle }
+    }
+    Ok(if good < u128::MAX - start { Some(key_at(good)) } else { gramme_engine::prefix_end(shared) })
 }
 
 /// Returns the free space that a repair needs to copy files of `bytes` bytes, and to record its losses.

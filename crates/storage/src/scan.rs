@@ -134,7 +134,7 @@ pub(crate) fn page(shared: &Shared, range: &Range, limit: usize) -> Result<Page,
 /// Reads the object that a row header describes. Returns `None` if the row was deleted concurrently.
 fn read_row(shared: &Shared, name: &RowKey, key: &[u8], header: &Bytes) -> Result<Option<Bytes>, ReadError> {
     let engine = shared.engine();
-    match rows::get_data(engine.as_ref(), key, header) {
+    match rows::get_data(engine, key, header) {
         Ok((_, object)) => Ok(Some(object)),
         // A concurrent checkpoint replaced the row, so read it again.
         Err(_) if engine.get(key)?.as_ref() != Some(header) => reread(shared, name, key),
@@ -148,7 +148,7 @@ fn reread(shared: &Shared, name: &RowKey, key: &[u8]) -> Result<Option<Bytes>, R
     }
     let engine = shared.engine();
     match engine.get(key)? {
-        Some(header) => Ok(Some(rows::get_data(engine.as_ref(), key, &header)?.1)),
+        Some(header) => Ok(Some(rows::get_data(engine, key, &header)?.1)),
         None => Ok(None),
     }
 }

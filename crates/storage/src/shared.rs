@@ -1,12 +1,12 @@
 //! State that the store's threads share.
 
 use std::fmt;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use gramme_engine::{Engine, EngineError, Fault, Usage};
-use parking_lot::{Mutex, MutexGuard, RwLock};
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::buffer::{Buffer, Memtable};
 use crate::corruption_marker::CorruptionMarker;
@@ -62,13 +62,18 @@ pub(crate) struct Space {
 }
 
 #[derive(Debug)]
+pub(crate) struct OpenEngine {
+    /// The number of the engine's directory.
+    pub(crate) number: u64,
+    pub(crate) rows: Arc<dyn Engine>,
+}
+
+#[derive(Debug)]
 pub(crate) struct Shared {
     pub(crate) options: Options,
     pub(crate) policy: SpacePolicy,
     pub(crate) store_id: [u8; 16],
-    /// The store's current storage engine instance and the number of its directory. A defragmentation
-    /// replaces both.
-    engine: RwLock<(u64, Arc<dyn Engine>)>,
+    pub(crate) engine: OpenEngine,
     buffer: Mutex<Buffer>,
     pub(crate) hooks: Hooks,
     pub(crate) counters: Counters,
@@ -95,8 +100,6 @@ pub(crate) struct Shared {
     space: Mutex<Space>,
     /// Whether the last write to the log failed for lack of space.
     pub(crate) is_log_full: AtomicBool,
-    /// The engine that a defragmentation is filling, which needs compactions too.
-    defrag_target: Mutex<Option<Weak<dyn Engine>>>,
     pub(crate) is_stopping: AtomicBool,
     /// The locked store directory. This must be the last field, because the lock must outlive the engine,
     /// which writes when it is dropped.
@@ -108,7 +111,7 @@ impl Shared {
         directory: Directory,
         options: Options,
         store_id: [u8; 16],
-        engine: (u64, Arc<dyn Engine>),
+        engine: OpenEngine,
         buffer: Buffer,
         hooks: Hooks,
     ) -> Self {
@@ -118,7 +121,7 @@ impl Shared {
             policy: SpacePolicy::new(&options),
             options,
             store_id,
-            engine: RwLock::new(engine),
+            engine,
             buffer: Mutex::new(buffer),
             hooks,
             counters: Counters::default(),
@@ -132,7 +135,6 @@ impl Shared {
             engine_call: Mutex::new(None),
             space: Mutex::default(),
             is_log_full: AtomicBool::new(false),
-            defrag_target: Mutex::new(None),
             is_stopping: AtomicBool::new(false),
             directory,
         }
@@ -142,22 +144,8 @@ impl Shared {
         self.buffer.lock()
     }
 
-    /// Returns the current engine. Related operations must use the same `Arc`.
-    pub(crate) fn engine(&self) -> Arc<dyn Engine> {
-        Arc::clone(&self.engine.read().1)
-    }
-
-    pub(crate) fn engine_number(&self) -> u64 {
-        self.engine.read().0
-    }
-
-    /// Replaces the engine and returns the previous one.
-    pub(crate) fn replace_engine(&self, number: u64, engine: Arc<dyn Engine>) -> (u64, Arc<dyn Engine>) {
-        std::mem::replace(&mut *self.engine.write(), (number, engine))
-    }
-
-    pub(crate) fn defrag_target(&self) -> MutexGuard<'_, Option<Weak<dyn Engine>>> {
-        self.defrag_target.lock()
+    pub(crate) fn engine(&self) -> &dyn Engine {
+        self.engine.rows.as_ref()
     }
 
     pub(crate) fn space(&self) -> MutexGuard<'_, Space> {
@@ -185,13 +173,8 @@ impl Shared {
         let buffered = buffer.bytes();
         let rows = buffer.memtables().map(Memtable::checkpoint_bytes).sum::<u64>();
         drop(buffer);
-        let log = self.replay_bytes.load(Ordering::Relaxed);
-        let (checkpoint, log) = match (engine.is_persistent(), engine.verifies_checksums()) {
-            (false, _) => (0, 0),
-            (true, true) => (rows + rows / 8, log),
-            // An engine that does not ingest tables rewrites the pages around the rows.
-            (true, false) => (2 * rows, log),
-        };
+        let checkpoint = engine.write_space(rows);
+        let log = if engine.is_persistent() { self.replay_bytes.load(Ordering::Relaxed) } else { 0 };
         let stored = self.known_stored_bytes().unwrap_or(u64::MAX);
         Sizes {
             // If the free space is unknown, assume that there is enough until a write fails.
@@ -261,10 +244,7 @@ impl Shared {
         }
         tracing::error!(%error, "the store is corrupt");
         *repair = Some(RepairCondition::FreeBytes(crate::salvage::space_for_copy(
-            match self.engine().verifies_checksums() {
-                true => self.space().engine.table_bytes,
-                false => self.counters.engine_bytes.load(Ordering::Relaxed),
-            },
+            self.space().engine.repair_bytes,
         )));
         let written = self.directory.read_corruption_marker().and_then(|marker| {
             let mut marker = marker.unwrap_or_else(|| CorruptionMarker::new(&error.to_string()));

@@ -4,7 +4,7 @@
 //! before its garbage is gone. The policy keeps both possible, by three rules:
 //!
 //! - No step starts unless it fits, and no step depends on a larger one. If a compaction does not fit, checkpoints
-//!   continue, small tables are merged, and garbage is reclaimed one table at a time.
+//!   continue, fewer runs are merged at once, and garbage is reclaimed one table at a time.
 //! - A step that uses space waits for one that frees it, if that one would no longer fit afterward.
 //! - New data is rejected while compactions still fit, and overwrites while the copy of a table still fits. The rest of
 //!   the space is left for deletes.
@@ -14,21 +14,19 @@ use gramme_engine::{Allowance, Usage};
 use crate::events::DiskPressure;
 use crate::options::Options;
 
-/// The number of level-0 tables at which the engine compacts them.
-const COMPACT_AT_TABLES: u64 = 4;
-/// The number of level-0 tables above which compactions run without pauses.
-const URGENT_TABLES: u64 = 8;
-/// The number of level-0 tables above which commits are delayed.
-const SLOW_TABLES: u64 = 12;
-/// The number of level-0 tables above which checkpoints run only if they must, and compactions even if they may not fit.
-pub(crate) const BACKLOG_TABLES: u64 = 20;
-/// The number of level-0 tables above which checkpoints wait for a compaction, which soon stops all writes. On a small node,
+/// The number of pending runs above which compactions run without pauses, and checkpoints wait if space is short.
+const URGENT_RUNS: u64 = 4;
+/// The number of pending runs above which commits are delayed.
+const SLOW_RUNS: u64 = 12;
+/// The number of pending runs above which checkpoints run only if they must.
+const BACKLOG_RUNS: u64 = 20;
+/// The number of pending runs above which checkpoints wait for a compaction, which soon stops all writes. On a small node,
 /// dozens of checkpoints can be due during one compaction.
-const STALL_TABLES: u64 = 60;
-/// The number of level-0 tables in a backlog that double the delay of commits.
-const TABLES_PER_DOUBLING: u64 = 12;
-/// The number of level-0 tables at which checkpoints stop. The second half of them is left for deletes.
-const MAX_TABLES: u64 = 200;
+const STALL_RUNS: u64 = 60;
+/// The number of pending runs in a backlog that double the delay of commits.
+const RUNS_PER_DOUBLING: u64 = 12;
+/// The number of pending runs at which checkpoints stop. The second half of them is left for deletes.
+const MAX_RUNS: u64 = 200;
 /// The least amount of space that an early checkpoint or a pass over the tables must be expected to free.
 const MIN_GAIN_BYTES: u64 = 256 << 10;
 
@@ -50,7 +48,7 @@ pub(crate) struct Sizes {
     pub(crate) engine: Usage,
     /// Whether the last checkpoint ran out of space, for example because of a quota.
     pub(crate) has_checkpoint_failed: bool,
-    /// Whether compactions are paused after a failure.
+    /// Whether compactions are paused, because they have failed or do not fit.
     pub(crate) is_compaction_paused: bool,
     /// Whether a pass over the tables is in progress, and is expected to free space.
     pub(crate) is_reclaiming: bool,
@@ -91,8 +89,8 @@ impl SpacePolicy {
     /// Returns the writes that the store's caller should accept.
     pub(crate) fn pressure(&self, sizes: &Sizes) -> DiskPressure {
         let spare = spare(sizes);
-        let tables = sizes.engine.pending_tables;
-        let is_stuck = sizes.has_checkpoint_failed || tables >= MAX_TABLES;
+        let runs = sizes.engine.pending_runs;
+        let is_stuck = sizes.has_checkpoint_failed || runs >= MAX_RUNS;
         let lacks = |reserved: u64, for_engine: u64| spare < reserved || spare + sizes.log < for_engine;
         // Deletes can use up space faster than a pass frees it.
         let for_pass = if sizes.is_reclaiming { self.min_free / 4 + sizes.engine.table_bytes } else { 0 };
@@ -100,7 +98,7 @@ impl SpacePolicy {
             DiskPressure::Full
         } else if lacks(self.min_free / 4 * 3, self.min_free / 4 * 3 + sizes.engine.table_bytes)
             || is_stuck
-            || tables >= MAX_TABLES / 2
+            || runs >= MAX_RUNS / 2
         {
             DiskPressure::Critical
         } else if lacks(self.min_free, self.working_space(sizes)) {
@@ -114,7 +112,7 @@ impl SpacePolicy {
     /// accumulates until the next one.
     fn working_space(&self, sizes: &Sizes) -> u64 {
         let Usage { compaction_bytes, table_bytes, .. } = sizes.engine;
-        (compaction_bytes + compaction_bytes.min(10 * self.max_buffered)).max(self.min_free + table_bytes)
+        compaction_bytes + compaction_bytes.min(10 * self.max_buffered).max(self.min_free + table_bytes)
     }
 
     /// Returns `true` if the store should free space at the cost of more work.
@@ -144,17 +142,15 @@ impl SpacePolicy {
         {
             return false;
         }
-        let tables = sizes.engine.pending_tables;
-        if self.may_compact(sizes)
-            && tables > if self.is_short(sizes) { COMPACT_AT_TABLES } else { STALL_TABLES }
-        {
-            return trigger == Trigger::Caller && tables <= STALL_TABLES + BACKLOG_TABLES;
+        let runs = sizes.engine.pending_runs;
+        if !sizes.is_compaction_paused && runs > if self.is_short(sizes) { URGENT_RUNS } else { STALL_RUNS } {
+            return trigger == Trigger::Caller && runs <= STALL_RUNS + BACKLOG_RUNS;
         }
-        // Every checkpoint adds a table. Without compactions, only a limited number of them remains.
+        // Every checkpoint adds a run. Without compactions, only a limited number of them remains.
         match trigger {
             Trigger::Size => true,
-            Trigger::Timer | Trigger::Caller if tables <= BACKLOG_TABLES => true,
-            Trigger::Caller if self.may_compact(sizes) => true,
+            Trigger::Timer | Trigger::Caller if runs <= BACKLOG_RUNS => true,
+            Trigger::Caller if !sizes.is_compaction_paused => true,
             Trigger::Poll | Trigger::Timer | Trigger::Caller => self.is_early_checkpoint_due(sizes),
         }
     }
@@ -168,7 +164,7 @@ impl SpacePolicy {
     }
 
     fn checkpoint_fits(&self, sizes: &Sizes) -> bool {
-        sizes.free >= sizes.checkpoint + self.margin() && sizes.engine.pending_tables < MAX_TABLES
+        sizes.free >= sizes.checkpoint + self.margin() && sizes.engine.pending_runs < MAX_RUNS
     }
 
     /// Returns the space for what [`Sizes`] omits, such as table indexes and the manifest.
@@ -176,36 +172,22 @@ impl SpacePolicy {
         self.min_free / 32
     }
 
-    pub(crate) fn may_compact(&self, sizes: &Sizes) -> bool {
-        let fits = self.allowance(sizes).bytes + sizes.unfinished
-            >= sizes.engine.compaction_bytes + sizes.checkpoint;
-        // The estimate can be far too high, and a compaction that exceeds its allowance is only wasted work.
-        !sizes.is_compaction_paused && (fits || sizes.engine.pending_tables > BACKLOG_TABLES)
-    }
-
-    /// Returns how far compactions lag behind. The lag rises from 0 to 1 at [`BACKLOG_TABLES`], and then doubles with every
-    /// [`TABLES_PER_DOUBLING`] until checkpoints wait.
-    pub(crate) fn compaction_lag(&self, sizes: &Sizes) -> f64 {
-        let tables = if self.may_compact(sizes) { sizes.engine.pending_tables } else { 0 };
-        let share = |from: u64, to: u64, unit: u64| (tables.clamp(from, to) - from) as f64 / unit as f64;
-        share(SLOW_TABLES, BACKLOG_TABLES, BACKLOG_TABLES - SLOW_TABLES)
-            * share(BACKLOG_TABLES, STALL_TABLES, TABLES_PER_DOUBLING).exp2()
-    }
-
-    /// Returns `true` if a compaction that ran out of space with the sizes `then` is worth another attempt.
-    pub(crate) const fn may_fit_now(then: &Sizes, now: &Sizes) -> bool {
-        now.free + now.log > (then.free + then.log) / 4 * 5
-            || now.engine.compaction_bytes < then.engine.compaction_bytes / 4 * 3
-    }
-
-    /// Returns the size up to which the tables of level 0 should be merged with each other, or `None` if there are few of
-    /// them or a compaction removes them.
+    /// Returns the space that compactions may use.
     ///
-    /// A corrupt table can block compactions for hours. With larger tables, only the disk limits the writes meanwhile.
-    pub(crate) fn merge_limit(&self, sizes: &Sizes) -> Option<u64> {
-        let is_due = sizes.engine.pending_tables > URGENT_TABLES;
-        let room = self.allowance(sizes).bytes;
-        (is_due && !self.may_compact(sizes)).then(|| room.min(self.table_bytes).max(room / 8))
+    /// One that fits in a table gives back at once what it has used. A larger one keeps space between its steps, and must
+    /// leave enough to reclaim that space if it fails.
+    pub(crate) fn compaction_space(&self, sizes: &Sizes) -> u64 {
+        let for_one_table = self.allowance(sizes).bytes.min(self.table_bytes);
+        for_one_table.max(spare(sizes).saturating_sub(self.min_free + sizes.engine.table_bytes))
+    }
+
+    /// Returns how far compactions lag behind. The lag rises from 0 to 1 at [`BACKLOG_RUNS`], and then doubles with every
+    /// [`RUNS_PER_DOUBLING`] until checkpoints wait.
+    pub(crate) fn compaction_lag(sizes: &Sizes) -> f64 {
+        let runs = if sizes.is_compaction_paused { 0 } else { sizes.engine.pending_runs };
+        let share = |from: u64, to: u64, unit: u64| (runs.clamp(from, to) - from) as f64 / unit as f64;
+        share(SLOW_RUNS, BACKLOG_RUNS, BACKLOG_RUNS - SLOW_RUNS)
+            * share(BACKLOG_RUNS, STALL_RUNS, RUNS_PER_DOUBLING).exp2()
     }
 
     /// Returns the limits for compactions and for copies of tables. They leave space only for the log, because they give
@@ -213,7 +195,7 @@ impl SpacePolicy {
     pub(crate) fn allowance(&self, sizes: &Sizes) -> Allowance {
         Allowance {
             bytes: sizes.free.saturating_sub(4 * self.margin()),
-            is_urgent: sizes.engine.pending_tables > URGENT_TABLES || self.is_short(sizes),
+            is_urgent: sizes.engine.pending_runs > URGENT_RUNS || self.is_short(sizes),
         }
     }
 

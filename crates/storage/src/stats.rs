@@ -20,9 +20,7 @@ gramme_base::stats! {
             checkpoints,
             /// Rows that checkpoints wrote to the storage engine.
             checkpoint_rows,
-            /// Defragmentations that completed. Each one copies all rows to a new storage engine instance.
-            engine_defrags,
-            /// Compactions of the storage engine that completed.
+            /// Steps of compactions that completed. Each one writes at most one table.
             engine_compactions,
             /// Passes over the engine's tables that dropped overwritten and deleted rows because disk space was short.
             engine_reclaims,
@@ -34,7 +32,7 @@ gramme_base::stats! {
             object_buffer_bytes,
             /// Size of the commit log that a restart would replay.
             commitlog_replay_bytes,
-            /// Disk space used by the storage engine's files after the last checkpoint.
+            /// Disk space used by the storage engine's files.
             engine_bytes,
             /// 1 if the store rejects new values because of disk pressure, otherwise 0.
             disk_full,
@@ -55,10 +53,8 @@ pub(crate) struct Counters {
     pub(crate) throttled_us: AtomicU64,
     pub(crate) checkpoints: AtomicU64,
     pub(crate) checkpoint_rows: AtomicU64,
-    pub(crate) engine_bytes: AtomicU64,
     /// The reads of single keys that the buffer and the filter could not answer.
     pub(crate) engine_reads: AtomicU64,
-    pub(crate) defrags: AtomicU64,
     pub(crate) compactions: AtomicU64,
     pub(crate) reclaims: AtomicU64,
     pub(crate) disk_errors: AtomicU64,

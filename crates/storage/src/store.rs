@@ -20,7 +20,7 @@ use crate::buffer::{Buffer, BufferLookup};
 use crate::checkpoint::{CheckpointRequest, Checkpointer};
 use crate::committer::{Committer, CommitterCommand};
 use crate::compactor::Compactor;
-use crate::directory::{Directory, Identity, identity_path, manifest_path, with_copy};
+use crate::directory::{Directory, Identity, identity_path, with_copy};
 use crate::error::{OpenError, ReadError};
 use crate::events::{DiskPressure, Hooks};
 use crate::index_scan::{self, IndexRange};
@@ -145,7 +145,7 @@ impl Store {
         let log = directory.log();
         LogWriter::create(&log, id, 1, 0).map_err(OpenError::io(&log))?;
         let kind = options.engine.unwrap_or_default();
-        kind.open(&directory.engine(0), options.engine_sizes())?.sync()?;
+        kind.create(&directory.engine(0), options.engine_sizes())?.sync()?;
         let manifest = Manifest {
             store_id: id,
             sequence: 0,
@@ -201,11 +201,11 @@ impl Store {
     ///
     /// Returns [`OpenError`] if a file is unreadable or corrupt.
     pub fn check_files(path: &Path, supported: ClusterVersion) -> Result<(), OpenError> {
-        let first = Identity::read(&identity_path(path), supported)?.engine;
-        let number = Manifest::read(&manifest_path(path))?.engine;
-        match crate::defrag::engine_kind(number, first) {
+        let kind = Identity::read(&identity_path(path), supported)?.engine;
+        match kind {
             #[cfg(feature = "fjall")]
-            Some(gramme_engine::EngineKind::Fjall) => {
+            gramme_engine::EngineKind::Fjall => {
+                let number = Manifest::read(&crate::directory::manifest_path(path))?.engine;
                 Ok(gramme_engine::verify_tables(&crate::directory::engine_path(path, number))?)
             }
             _ => UnreadableFile::find_all(path)
@@ -228,11 +228,11 @@ impl Store {
         supported: ClusterVersion,
         stop: &AtomicBool,
     ) -> Result<(), OpenError> {
-        let first = Identity::read(&identity_path(path), supported)?.engine;
-        let number = Manifest::read(&manifest_path(path))?.engine;
-        match crate::defrag::engine_kind(number, first) {
+        let kind = Identity::read(&identity_path(path), supported)?.engine;
+        match kind {
             #[cfg(feature = "fjall")]
-            Some(gramme_engine::EngineKind::Fjall) => {
+            gramme_engine::EngineKind::Fjall => {
+                let number = Manifest::read(&crate::directory::manifest_path(path))?.engine;
                 let ids = gramme_engine::suspect_tables(&crate::directory::engine_path(path, number), stop)?;
                 crate::directory::write_suspect_tables(path, &ids).map_err(OpenError::io(path))
             }
@@ -366,7 +366,6 @@ impl Store {
         add(&self.shared.counters.engine_reads, 1);
         let engine = self.shared.engine();
         let key = name.engine_key();
-        let engine = engine.as_ref();
         let Some(header) = engine.get(&key)? else {
             // A checkpoint may just have removed it, or the filter had a false positive.
             return Ok(self.get_buffered(name).flatten());
@@ -374,7 +373,7 @@ impl Store {
         match rows::get_data(engine, &key, &header) {
             Ok((_, value)) => Ok(Some(value)),
             // A checkpoint may have replaced the object after its header was read. The new object is then
-            // complete, because a checkpoint writes a row and its chunks together.
+            // complete, because a checkpoint writes a row after its chunks.
             Err(_) if engine.get(&key)?.as_ref() != Some(&header) => self.lookup(name),
             Err(error) => Err(error),
         }
@@ -523,8 +522,7 @@ impl Store {
 
     /// Sets the total size of the stored objects, as measured by the caller.
     ///
-    /// The store defragments its engine if the engine uses far more disk space than this. Without this call,
-    /// the store never defragments to free space.
+    /// If disk space is short, the store estimates from this how much it can reclaim.
     pub fn set_stored_bytes(&self, bytes: u64) {
         self.shared.stored_bytes.store(bytes, Ordering::Relaxed);
     }
@@ -540,6 +538,7 @@ impl Store {
     pub fn stats(&self) -> Stats {
         let disk_full = u64::from(self.disk_pressure() != DiskPressure::Normal);
         let counters = &self.shared.counters;
+        let engine_bytes = self.shared.space().engine.disk_bytes;
         let disk_space = self.shared.directory.disk_space().unwrap_or_default();
         Stats {
             commitlog_batches: read(&counters.batches),
@@ -554,8 +553,7 @@ impl Store {
             disk_full,
             disk_free_bytes: disk_space.0,
             disk_size_bytes: disk_space.1,
-            engine_bytes: read(&counters.engine_bytes),
-            engine_defrags: read(&counters.defrags),
+            engine_bytes,
             engine_compactions: read(&counters.compactions),
             engine_reclaims: read(&counters.reclaims),
             disk_errors: read(&counters.disk_errors),
@@ -592,7 +590,7 @@ mod tests {
     const PARTITION: PartitionId = PartitionId { prefix: 1, depth: 2 };
 
     fn options() -> Options {
-        Options::new(EngineKind::Sled, 4)
+        Options::new(EngineKind::default(), 4)
     }
 
     /// Opens the store and commits one operation. If `has_checkpoint` is `false`, the operation is only in
@@ -621,7 +619,7 @@ mod tests {
         Store::create(&path, [1; 16], &options()).expect("a store");
         commit(&path, BatchOp::Meta { name: "vote".into(), value: "mine".into() }, true);
         let engine =
-            EngineKind::Sled.open(&path.join("engine"), options().engine_sizes()).expect("an engine");
+            EngineKind::default().open(&path.join("engine"), options().engine_sizes()).expect("an engine");
         engine.apply(vec![EngineOp::Put(rows::meta_key(b"vote"), vec![1; 40])]).expect("a change");
         engine.sync().expect("a change");
         drop(engine);
@@ -651,7 +649,7 @@ mod tests {
 
     fn corrupt_record(path: &Path) {
         let engine =
-            EngineKind::Sled.open(&path.join("engine"), options().engine_sizes()).expect("an engine");
+            EngineKind::default().open(&path.join("engine"), options().engine_sizes()).expect("an engine");
         engine.apply(vec![EngineOp::Put(rows::partition_key(PARTITION), vec![1; 40])]).expect("a change");
         engine.sync().expect("a change");
     }
@@ -691,7 +689,7 @@ mod tests {
         let name = RowKey { namespace: crate::Namespace::Hint(1), hash: 2, key: "k".into() };
         let row = rows::append_checksum(&name.engine_key(), &[9; 17]);
         let engine =
-            EngineKind::Sled.open(&path.join("engine"), options().engine_sizes()).expect("an engine");
+            EngineKind::default().open(&path.join("engine"), options().engine_sizes()).expect("an engine");
         engine.apply(vec![EngineOp::Put(name.engine_key(), row)]).expect("a change");
         engine.sync().expect("a change");
         drop(engine);

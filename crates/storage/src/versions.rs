@@ -13,8 +13,7 @@ use bytes::{Buf, Bytes};
 use gramme_base::{ClusterVersion, NewerFormatError};
 
 use crate::batch::WriteBatch;
-use crate::defrag;
-use crate::directory::{Identity, engine_path, identity_path, log_path, manifest_path};
+use crate::directory::{Identity, identity_path, log_path, manifest_path};
 use crate::error::OpenError;
 use crate::manifest::Manifest;
 
@@ -35,19 +34,14 @@ pub(crate) fn check_all(path: &Path, supported: ClusterVersion) -> Result<(), Op
 
 /// Checks the identity file and the manifest of the store in `path`, if there is one.
 pub(crate) fn check_recorded(path: &Path, supported: ClusterVersion) -> Result<(), NewerFormatError> {
-    let identity = ignore_corruption(Identity::read(&identity_path(path), supported))?;
-    let manifest = ignore_corruption(Manifest::read(&manifest_path(path)))?;
-    let (Some(identity), Some(manifest)) = (identity, manifest) else { return Ok(()) };
-    match defrag::engine_kind(manifest.engine, identity.engine) {
-        Some(_) => Ok(()),
-        None => Err(NewerFormatError::new(engine_path(path, manifest.engine).display())),
-    }
+    ignore_corruption(Identity::read(&identity_path(path), supported))?;
+    ignore_corruption(Manifest::read(&manifest_path(path)))
 }
 
-fn ignore_corruption<T>(read: Result<T, OpenError>) -> Result<Option<T>, NewerFormatError> {
+fn ignore_corruption<T>(read: Result<T, OpenError>) -> Result<(), NewerFormatError> {
     match read {
         Err(OpenError::NewerFormat(error)) => Err(error),
-        read => Ok(read.ok()),
+        _ => Ok(()),
     }
 }
 

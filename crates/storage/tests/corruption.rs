@@ -491,14 +491,14 @@ fn copy_of_table_list_is_used_after_failed_change() {
     let mut fixture = TestStore::new(EngineKind::Fjall);
     fixture.put("key", 100, true);
     fixture.close();
-    let tree = fixture.path().join("engine/keyspaces/1");
-    fs::write(tree.join("v99"), b"the disk was full").expect("a partial list");
-    flip(&tree.join("current"), |_| 10);
+    let tree = fixture.path().join("engine");
+    fs::write(tree.join("TABLE-LIST.new"), b"the disk was full").expect("a partial list");
+    flip(&tree.join("TABLE-LIST"), |_| 10);
     fixture.reopen();
     fixture.check();
 }
 
-/// No compaction succeeds, and every checkpoint writes a table of more than `table_bytes`.
+/// No compaction can include the corrupt table, and every checkpoint writes a table of more than `table_bytes`.
 #[test]
 fn corrupt_pending_table_does_not_limit_amount_of_new_data() {
     let mut fixture = TestStore::new(EngineKind::Fjall);
@@ -524,15 +524,12 @@ fn corrupt_pending_table_does_not_limit_amount_of_new_data() {
     fixture.check();
 }
 
-/// No compaction succeeds until the table is repaired, but that does not limit the number of checkpoints.
+/// No compaction can include the table until it is repaired, but that does not limit the number of checkpoints.
 #[test]
 fn store_with_a_corrupt_table_keeps_checkpointing() {
     let mut fixture = TestStore::new(EngineKind::Fjall);
     fixture.put("large", 500_000, true);
     fixture.store().checkpoint();
-    while fixture.store().stats().engine_compactions == 0 {
-        std::thread::yield_now();
-    }
     let check_files =
         |fixture: &TestStore| Store::check_files(&fixture.path(), fixture.options.supported_version);
     check_files(&fixture).expect("an intact store");

@@ -212,9 +212,6 @@ fn corruption_of_any_memory_engine_file_is_detected() {
 }
 
 /// A missing fjall file never causes unreplicated rows to be deleted.
-///
-/// fjall treats a tree that lacks one of its small files as a leftover of an interrupted creation, and would
-/// delete it.
 #[test]
 fn missing_file_never_deletes_unreplicated_rows() {
     let mut fixture = populated_store(EngineKind::Fjall);

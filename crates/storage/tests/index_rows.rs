@@ -44,7 +44,7 @@ fn scans_match_model_across_checkpoints_and_restarts() {
         let mut model = BTreeSet::new();
         let mut rng = ChaCha8Rng::seed_from_u64(1);
         fixture.put("object", 10, true);
-        for round in 0..40 {
+        for round in 0..gramme_base::test_size!(quick: 10, full: 40) {
             let build = rng.random_range(0..3);
             let first = rng.random_range(0..3_000);
             let is_put = rng.random_range(0..5) > 1;
@@ -139,29 +139,6 @@ fn deadline_interrupts_engine_and_next_scan_continues() {
         assert_eq!(late_page().rows.len(), 1);
         assert_eq!(scan(&fixture, range, 5).0, [row(1, 500)]);
     }
-}
-
-/// A node starts no build after a change of engine, because the store reports no loss.
-#[test]
-fn rows_move_to_another_engine() {
-    let mut fixture = TestStore::new(EngineKind::Fjall);
-    fixture.commit((0..100).map(|number| put(row(1, number))).collect(), true);
-    fixture.close();
-    fixture.options.engine = Some(EngineKind::Sled);
-    fixture.reopen();
-    let has_switched = |_| {
-        fixture.put("object", 10, true);
-        fixture.store().set_stored_bytes(100_000);
-        fixture.store().checkpoint();
-        fixture.store().engine() == EngineKind::Sled.name()
-    };
-    assert!((0..10_000).any(has_switched));
-    fixture.close();
-    let opened = fixture.reopen_unchecked();
-    assert!(!opened.has_losses);
-    fixture.adopt(opened);
-    let range = IndexRange { from: row(0, 0), to: row(2, 0), is_reversed: false };
-    assert_eq!(scan(&fixture, range, 1_000).0.len(), 100);
 }
 
 /// Index rows follow the hints in both the buffer and the engine.

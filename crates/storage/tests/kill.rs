@@ -41,20 +41,16 @@ fn print_line(line: &str) {
     writeln!(out, "{line}").and_then(|()| out.flush()).expect("a reader");
 }
 
-/// The child process that the crash tests kill. Does nothing when run as a normal test.
-#[test]
-fn writer() {
-    let Some(directory) = env::var_os(DIRECTORY) else { return };
-    let directory = Path::new(&directory);
+/// The child process that the crash tests kill.
+fn run_writer(directory: &Path) {
     let mut options = options(engine_of(directory));
     options.checkpoint_bytes = 300_000;
-    // Defragment the engine as often as possible.
-    options.defrag_slack_bytes = 0;
+    // Merges then have several steps.
+    options.table_bytes = 300_000;
     let watcher = CommitWatcher::default();
     let hooks = watcher.hooks(|event| print_line(&format!("event {event:?}")));
     let opened = Store::open(directory, options, hooks).expect("the store that was left");
     assert!(opened.corrupt_partitions.is_empty(), "{:?}", opened.corrupt_partitions);
-    opened.store.set_stored_bytes(0);
     let mut leaves = leaves_of(&opened);
     let mut versions: BTreeMap<u64, Bytes> = BTreeMap::new();
     for number in 0..KEYS {
@@ -84,7 +80,12 @@ fn generation(value: &Bytes) -> u64 {
 /// acknowledged writes.
 fn write_until(directory: &Path, trigger: &str, count: usize, acked: &mut BTreeMap<u64, u64>) {
     let mut child = Command::new(env::current_exe().expect("this test"))
-        .args(["--exact", "writer", "--nocapture", "--test-threads=1"])
+        .args([
+            "--exact",
+            std::thread::current().name().expect("the name of this test"),
+            "--nocapture",
+            "--test-threads=1",
+        ])
         .env(DIRECTORY, directory)
         .stdout(Stdio::piped())
         .stderr(Stdio::inherit())
@@ -130,6 +131,9 @@ fn check(directory: &Path, acked: &BTreeMap<u64, u64>, at: &str) {
 }
 
 fn kill_everywhere(engine: &str) {
+    if let Some(directory) = env::var_os(DIRECTORY) {
+        return run_writer(Path::new(&directory));
+    }
     let temporary = tempfile::tempdir().expect("a temporary directory");
     let directory = temporary.path().join(engine);
     Store::create(&directory, [1; 16], &options(engine_of(&directory))).expect("a new store");
@@ -141,19 +145,16 @@ fn kill_everywhere(engine: &str) {
         ("event EngineSynced", 2),
         ("event ManifestWritten", 1),
         ("event CheckpointDone", 3),
-        ("event DefragStarted", 1),
-        ("event DefragCopied", 1),
-        ("event DefragDone", 1),
+        ("event EngineFilled", 9),
         ("ack", 333),
         ("event CheckpointStarted", 1),
     ];
     for (trigger, count) in points {
-        // The memory engine writes no manifest and is never defragmented.
+        // The memory engine writes no manifest.
         let trigger = match engine {
-            "memory" => trigger.replace("ManifestWritten", "EngineSynced").replace("Defrag", "Checkpoint"),
+            "memory" => trigger.replace("ManifestWritten", "EngineSynced"),
             _ => trigger.to_owned(),
         };
-        let trigger = trigger.replace("CheckpointCopied", "EngineFilled");
         write_until(&directory, &trigger, count, &mut acked);
         check(&directory, &acked, &trigger);
     }

@@ -61,9 +61,9 @@ fn newer_file_is_refused() {
     let mut fixture = crashed_store();
     let identity = fixture.path().join("IDENTITY");
     let manifest = fixture.path().join("MANIFEST");
-    // The offsets are those of each file's version and of its engine code.
+    // The offsets are those of each file's version and of the engine's code.
     let segment = fixture.newest_segment();
-    for (path, offset) in [(&identity, 8), (&identity, 29), (&manifest, 8), (&manifest, 59), (&segment, 7)] {
+    for (path, offset) in [(&identity, 8), (&identity, 29), (&manifest, 8), (&segment, 7)] {
         let original = fs::read(path).expect("a file");
         let mut bytes = original.clone();
         bytes[offset] += 9;

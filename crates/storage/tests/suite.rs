@@ -150,7 +150,7 @@ fn partition_split_does_not_rewrite_objects() {
 
 #[test]
 fn checkpoint_shrinks_log() {
-    let mut fixture = TestStore::new(EngineKind::Sled);
+    let mut fixture = TestStore::new(EngineKind::Fjall);
     for key in 0..40 {
         fixture.put(&format!("key-{key}"), 20_000, false);
     }
@@ -184,63 +184,29 @@ fn only_log_growth_triggers_checkpoint() {
     assert!(stats.commitlog_replay_bytes > 600_000 && (1..=16).contains(&stats.checkpoints), "{stats:?}");
 }
 
-/// After most rows are deleted, defragmentation releases the disk space while reads and writes continue.
 #[test]
-fn defrag_shrinks_engine_after_most_rows_are_deleted() {
-    let mut fixture = TestStore::new(EngineKind::Sled);
-    fixture.options.defrag_slack_bytes = 8 << 20;
-    fixture.reopen();
-    for key in 0..400 {
-        fixture.put(&format!("key-{key}"), 60_000 + 20_000 * (key % 2), false);
+fn disk_use_falls_by_itself_after_most_keys_are_deleted() {
+    let mut fixture = TestStore::new(EngineKind::Fjall);
+    for key in 0..100 {
+        fixture.patch(&format!("key-{key}"), 3_000 + 60_000 * (key % 2));
     }
     fixture.store().checkpoint();
-    for key in 10..400 {
+    let before = fixture.store().stats().engine_bytes;
+    for key in 10..100 {
         fixture.remove(&format!("key-{key}"));
     }
-    fixture.store().set_stored_bytes(700_000);
-    let mut rounds = 0;
-    while fixture.store().stats().engine_defrags == 0 {
-        fixture.put(&format!("new-{}", rounds % 7), 90_000, true);
-        fixture.store().checkpoint();
+    fixture.store().checkpoint();
+    while gramme_engine::disk_bytes(&fixture.path().join("engine")).expect("an engine") > before / 7 {
         fixture.check();
-        rounds += 1;
-        assert!(rounds < 2_000, "{:?}", fixture.store().stats());
     }
-    assert!(fixture.store().stats().engine_bytes < 16 << 20, "{:?}", fixture.store().stats());
-    fixture.check();
-    // The old engine is deleted when its last reader has finished.
-    while fixture.path().join("engine").exists() {
-        std::thread::yield_now();
-    }
-    fixture.put("after", 70_000, true);
     fixture.close_and_open();
     fixture.check();
-    let entries = std::fs::read_dir(fixture.path()).expect("the store");
-    let names = entries.map(|entry| entry.expect("an entry").file_name().into_string().expect("a name"));
-    let engines: Vec<_> = names.filter(|name| name.starts_with("engine")).collect();
-    assert_eq!(engines, ["engine-1"]);
-}
-
-/// A node that is being drained would copy rows that it is about to delete, while it still serves requests.
-#[test]
-fn defrag_does_not_start_while_data_shrinks() {
-    let mut fixture = TestStore::new(EngineKind::Fjall);
-    fixture.options.defrag_slack_bytes = 0;
-    fixture.reopen();
-    for stored in [1 << 30, 1_000, 300, 300] {
-        fixture.store().set_stored_bytes(stored);
-        fixture.put("key", 60_000, true);
-        fixture.store().checkpoint();
-        // This returns only after the check for a defragmentation that follows the first checkpoint.
-        fixture.store().checkpoint();
-        assert!(!fixture.path().join("engine-1").exists(), "at {stored} bytes");
-    }
 }
 
 /// Files and directories whose names only resemble an engine directory are not deleted.
 #[test]
 fn only_obsolete_engine_directories_are_removed() {
-    let mut fixture = TestStore::new(EngineKind::Sled);
+    let mut fixture = TestStore::new(EngineKind::Fjall);
     fixture.put("key", 10, true);
     let ours = ["engine.bak", "engine-old"];
     let left = ["engine-7", "engine-1"];
@@ -415,17 +381,15 @@ fn space_is_reclaimed_while_the_store_is_in_use() {
 
 #[test]
 fn random_histories_survive_random_reopening() {
-    for (seed, engine) in (0..4).flat_map(|seed| EngineKind::ALL.iter().map(move |engine| (seed, *engine))) {
+    let seeds = 0..gramme_base::test_size!(quick: 1, full: 4);
+    for (seed, engine) in seeds.flat_map(|seed| EngineKind::ALL.iter().map(move |engine| (seed, *engine))) {
         let mut rng = ChaCha8Rng::seed_from_u64(seed);
         let mut fixture = TestStore::new(engine);
-        // Defragment the engine as often as possible.
-        fixture.options.defrag_slack_bytes = 0;
+        // Merges are then frequent, and have several steps.
+        fixture.options.table_bytes = 100_000;
         for _ in 0..60 {
             match rng.random_range(0..12) {
-                0 => {
-                    fixture.reopen();
-                    fixture.store().set_stored_bytes(0);
-                }
+                0 => fixture.reopen(),
                 1 => fixture.store().checkpoint(),
                 2 => fixture.remove(&format!("key-{}", rng.random_range(0..20))),
                 3 => fixture.put(&format!("key-{}", rng.random_range(0..20)), 150_000, false),
@@ -470,12 +434,12 @@ fn full_buffer_drains_without_deadlock() {
 /// A value that contains another store's log is never parsed as log frames, even after a torn frame.
 #[test]
 fn value_is_never_mistaken_for_log_frame() {
-    let mut fixture = TestStore::new(EngineKind::Sled);
+    let mut fixture = TestStore::new(EngineKind::Fjall);
     fixture.put("key", 100, true);
     fixture.crash();
     let log = fixture.newest_segment();
     let original = fs::read(&log).expect("the log");
-    let other = TestStore::with_id(EngineKind::Sled, [9; 16]);
+    let other = TestStore::with_id(EngineKind::Fjall, [9; 16]);
     let foreign = fs::read(other.newest_segment()).expect("another log");
     let frames = &original[..frames_end(&original)];
     let torn = [frames, b"GRFM\xff\xff\0\0torn", &foreign, &b"GRFM\x10\0\0\0".repeat(5_000)].concat();
@@ -699,53 +663,22 @@ fn bloom_filter_avoids_engine_lookup_for_absent_keys() {
     );
 }
 
-/// Opening a store fails if `leaf_bits` has changed or the options select the memory engine for a persistent
-/// store.
 #[test]
-fn open_rejects_changed_leaf_bits_or_switch_to_memory_engine() {
-    let mut fixture = TestStore::new(EngineKind::Sled);
-    fixture.put("key", 100, true);
-    fixture.close();
-    let made_with = fixture.options;
-    for (engine, leaf_bits) in
-        [(EngineKind::Memory, made_with.leaf_bits), (EngineKind::Sled, made_with.leaf_bits + 1)]
-    {
-        fixture.options = Options { engine: Some(engine), leaf_bits, ..made_with };
-        assert!(matches!(fixture.try_open(), Err(OpenError::Mismatch { .. })), "{engine:?} {leaf_bits}");
-    }
-    fixture.options = made_with;
-    fixture.reopen();
-    fixture.check();
-}
-
-/// Changing the `engine` option migrates a store between persistent engines, in both directions, while writes
-/// continue.
-#[test]
-fn store_switches_engine_while_in_use() {
-    let persistent = || EngineKind::ALL.iter().copied().filter(|kind| *kind != EngineKind::Memory);
-    let mut fixture = TestStore::new(EngineKind::Sled);
-    for key in 0..300 {
-        fixture.put(&format!("key-{key}"), 300, true);
-    }
-    for engine in persistent().chain([EngineKind::Sled]) {
+fn open_rejects_other_leaf_bits_or_engine() {
+    for_each_engine(|engine| {
+        let mut fixture = TestStore::new(engine);
+        fixture.put("key", 100, true);
         fixture.close();
-        fixture.options.engine = Some(engine);
-        fixture.reopen();
-        for round in 0.. {
-            fixture.put(&format!("key-{}", round % 300), 200 + round % 50, true);
-            fixture.store().set_stored_bytes(100_000);
-            fixture.store().checkpoint();
-            if fixture.store().engine() == engine.name() {
-                break;
-            }
-            assert!(round < 10_000, "the store never switched to {}", engine.name());
+        let made_with = fixture.options;
+        fixture.options.leaf_bits += 1;
+        assert!(matches!(fixture.try_open(), Err(OpenError::OtherLeafBits { .. })));
+        for other in EngineKind::ALL.iter().filter(|other| **other != engine) {
+            fixture.options = Options { engine: Some(*other), ..made_with };
+            assert!(matches!(fixture.try_open(), Err(OpenError::OtherEngine { .. })));
         }
-        fixture.check();
-        // Without a configured engine, the store keeps its current engine.
-        fixture.close();
         fixture.options.engine = None;
         fixture.reopen();
         assert_eq!(fixture.store().engine(), engine.name());
         fixture.check();
-    }
+    });
 }

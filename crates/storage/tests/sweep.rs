@@ -1,7 +1,7 @@
 //! The fault sweep: runs a workload once for each of its file operations, and makes that operation fail.
 //!
-//! The workload includes recovery, the repair of a table, log rotation, checkpoints, compactions, the reclaiming of space
-//! and a defragmentation. It runs in a child process, in which `sweep.c` injects the fault. Afterward the store must open
+//! The workload includes recovery, the repair of a table, log rotation, checkpoints, compactions in several steps and
+//! the reclaiming of space. It runs in a child process, in which `sweep.c` injects the fault. Afterward the store must open
 //! with every acknowledged write, and must not report any loss.
 //!
 //! By default only a sample of the operations fails. `cargo xtask sweep` runs all of them.
@@ -114,15 +114,16 @@ impl<'a> Run<'a> {
     }
 }
 
-/// The child process. Does nothing when run as a normal test.
-#[test]
-fn workload() {
-    let Some(path) = env::var_os("FAULT_DIR").map(PathBuf::from) else { return };
-    let options = options(&path);
+/// The child process.
+fn run_workload(path: &Path) {
+    let options = options(path);
     let mut writes = INITIAL_WRITES;
     let is_fjall = options.engine == Some(EngineKind::Fjall);
     let compact = |mut run: Run<'_>| {
-        (0..4).try_for_each(|_| run.write(3).and_then(|()| run.checkpoint()))?;
+        for _ in 0..7 {
+            run.write(2)?;
+            run.checkpoint()?;
+        }
         run.wait(|| !is_fjall || run.store.stats().engine_compactions > 0)?;
         run.write(KEYS)
     };
@@ -133,16 +134,15 @@ fn workload() {
         run.wait(|| !is_fjall || run.store.stats().engine_reclaims > 1)?;
         run.write(1)
     };
-    let defragment = |mut run: Run<'_>| {
-        run.store.set_stored_bytes(0);
-        run.write(1)?;
+    let merge_in_steps = |mut run: Run<'_>| {
+        run.write(KEYS)?;
         run.checkpoint()?;
-        run.wait(|| run.store.stats().engine_defrags > 0)?;
+        run.wait(|| !is_fjall || run.store.stats().engine_compactions > 2)?;
         run.write(1).map(|()| run.store.close())
     };
-    Run::start(&path, options, &mut writes).and_then(compact);
-    Run::start(&path, short_of_space(options, &path), &mut writes).and_then(reclaim);
-    Run::start(&path, Options { defrag_slack_bytes: 0, ..options }, &mut writes).and_then(defragment);
+    Run::start(path, options, &mut writes).and_then(compact);
+    Run::start(path, short_of_space(options, path), &mut writes).and_then(reclaim);
+    Run::start(path, Options { table_bytes: 240_000, ..options }, &mut writes).and_then(merge_in_steps);
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -175,7 +175,6 @@ impl Sweep {
             .and_then(|()| run.checkpoint())
             .and_then(|()| run.write(INITIAL_WRITES - KEYS))
             .expect("no fault");
-        run.wait(|| engine != "fjall" || run.store.stats().engine_compactions > 0);
         run.store.report_corruption("the workload starts with a repair");
         drop(run);
         fs::remove_file(path.join("RESERVE")).expect("a reserve");
@@ -196,7 +195,7 @@ impl Sweep {
             .args(["--signal=KILL", "60", "env"])
             .arg(format!("LD_PRELOAD={}/sweep.so", self.directory.path().display()))
             .arg(env::current_exe().expect("this test"))
-            .args(["--exact", "workload", "--nocapture", "--quiet"])
+            .args(["--exact", "store_survives_the_failure_of_any_file_operation", "--nocapture", "--quiet"])
             .envs([("FAULT_DIR", &path), ("FAULT_FLAG", &directory.path().join("flag"))])
             .envs([
                 ("FAULT_ERRNO", fault.errno.raw_os_error().to_string()),
@@ -270,6 +269,9 @@ fn check_store(path: &Path, output: &str) -> Result<(), String> {
 
 #[test]
 fn store_survives_the_failure_of_any_file_operation() {
+    if let Some(path) = env::var_os("FAULT_DIR") {
+        return run_workload(Path::new(&path));
+    }
     let full = env::var("GRAMME_FULL_SWEEP").ok();
     let sweep = Sweep::new(full.as_deref().unwrap_or("fjall"));
     let mut faults = Vec::new();

@@ -100,7 +100,7 @@ pub fn compile_library(source: &str, library: &Path) -> anyhow::Result<()> {
 /// Returns the largest file of the engine in the data directory `store`.
 pub fn largest_table(store: &Path) -> anyhow::Result<PathBuf> {
     let mut tables = Vec::new();
-    files_below(&store.join("engine/keyspaces"), &mut tables)?;
+    files_below(&store.join("engine/tables"), &mut tables)?;
     tables
         .into_iter()
         .max_by_key(|table| fs::metadata(table).map_or(0, |table| table.len()))

@@ -183,10 +183,9 @@ impl Snapshot {
         {
             *self.series.entry(name.to_owned()).or_default() += value.parse::<f64>()?;
         }
-        let entries = |directory: PathBuf| fs::read_dir(directory).into_iter().flatten().flatten();
-        for keyspace in entries(dev.node_dir(at).join("data/engine/keyspaces")) {
-            self.tables.extend(entries(keyspace.path().join("tables")).map(|table| table.path()));
-        }
+        let tables =
+            fs::read_dir(dev.node_dir(at).join("data/engine/tables")).into_iter().flatten().flatten();
+        self.tables.extend(tables.map(|table| table.path()));
         Ok(())
     }
 

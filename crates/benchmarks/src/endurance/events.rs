@@ -409,7 +409,7 @@ impl Operator<'_> {
         // Most tables hold profiles. Try another if clients do not read this one, or a compaction has replaced it.
         for eighths in [6, 5, 4, 3] {
             let mut tables = Vec::new();
-            files_below(&self.store(at).join("engine/keyspaces"), &mut tables)?;
+            files_below(&self.store(at).join("engine/tables"), &mut tables)?;
             tables.sort_by_cached_key(|table| fs::metadata(table).map_or(0, |table| table.len()));
             let table = tables.swap_remove(tables.len() * eighths / 8);
             let length = fs::metadata(&table)?.len() / 2;

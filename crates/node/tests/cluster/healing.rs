@@ -95,9 +95,6 @@ fn corrupt_files_are_repaired() -> anyhow::Result<()> {
             bytes[middle] ^= 1;
             std::fs::write(&largest, bytes)?;
         } else {
-            // Keep the version file. An unknown format is not treated as corruption, and would prevent the
-            // node from starting.
-            tables.retain(|path| path.file_name().is_none_or(|name| name != "version"));
             tables.iter().try_for_each(|path| std::fs::write(path, b"nothing"))?;
         }
         cluster.restart(2)?;

@@ -306,8 +306,7 @@ impl Disk {
         free.map_or(0, |free| 100_u8.saturating_sub(free as u8))
     }
 
-    /// Reports the size of the live data to the store, so that it can defragment an engine that uses much
-    /// more space.
+    /// Reports the size of the live data to the store, which estimates from it how much space it can reclaim.
     pub(crate) fn set_live_bytes(&self, stats: &gramme_api::Stats) {
         let rows = stats.keys + stats.hints_pending;
         let objects = stats.object_bytes + stats.hints_pending_bytes + rows * ROW_OVERHEAD_BYTES;

@@ -501,8 +501,8 @@ fn open(options: Options, shared: &Arc<Shared>) -> anyhow::Result<gramme_storage
     tracing::info!(keys, elapsed_ms, corrupt, "opened the store");
     if opened.store.engine() == gramme_storage::EngineKind::Sled.name() {
         tracing::warn!(
-            "the engine sled can lose this node's data after a read error at startup, and can hang after a failed write; use \
-             fjall in production"
+            "the engine sled can lose this node's data after a read error at startup, can hang after a failed write, and \
+             never shrinks its files; use fjall in production"
         );
     }
     Ok(opened)

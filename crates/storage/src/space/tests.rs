@@ -28,9 +28,9 @@ struct Disk {
     /// The data as of the last checkpoint.
     live: u64,
     engine: u64,
-    /// The number of tables in level 0.
-    tables: u64,
-    /// The size of those tables.
+    /// The number of pending runs.
+    runs: u64,
+    /// The size of those runs.
     pending: u64,
     is_compaction_paused: bool,
     /// Whether a checkpoint has added rows that no pass has visited.
@@ -51,7 +51,7 @@ impl Disk {
             stored: 0,
             live: 0,
             engine: 0,
-            tables: 0,
+            runs: 0,
             pending: 0,
             is_compaction_paused: false,
             is_pass_running: false,
@@ -67,7 +67,7 @@ impl Disk {
         self.size.checked_sub(self.foreign + self.log + self.engine).expect("the disk is not overfull")
     }
 
-    fn upper_levels(&self) -> u64 {
+    fn upper_tiers(&self) -> u64 {
         self.pending + 4 * self.options.table_bytes
     }
 
@@ -75,8 +75,9 @@ impl Disk {
         let engine = Usage {
             bytes: self.engine,
             table_bytes: self.engine.min(self.options.table_bytes),
-            compaction_bytes: self.engine.min(self.upper_levels().max(32 * self.options.table_bytes)),
-            pending_tables: self.tables,
+            compaction_bytes: self.engine.min(self.upper_tiers().max(32 * self.options.table_bytes)),
+            pending_runs: self.runs,
+            ..Usage::default()
         };
         let sizes = Sizes {
             free: self.free(),
@@ -125,33 +126,30 @@ impl Disk {
     fn checkpoint(&mut self, trigger: Trigger) {
         let trigger = if self.buffered > self.options.checkpoint_bytes { Trigger::Size } else { trigger };
         if self.policy().should_checkpoint(&self.sizes(), trigger) {
-            assert!(self.buffered <= self.free() && self.tables < 250, "a checkpoint failed: {self:?}");
+            assert!(self.buffered <= self.free() && self.runs < 250, "a checkpoint failed: {self:?}");
             self.pending += self.buffered;
             self.is_pass_running = true;
             self.engine += std::mem::take(&mut self.buffered);
             self.log = 0;
             self.live = self.stored;
-            self.tables += 1;
+            self.runs += 1;
         }
     }
 
     fn compact(&mut self) {
         self.is_compaction_paused = false;
-        let sizes = self.sizes();
-        if self.tables < COMPACT_AT_TABLES || !self.policy().may_compact(&sizes) {
+        if self.runs < URGENT_RUNS {
             return;
         }
-        let allowance = self.policy().allowance(&sizes).bytes;
-        // A compaction of a large engine rewrites its upper levels, and does not reach the garbage below them.
-        let is_large = self.engine > 8 * self.options.table_bytes;
-        if self.upper_levels().min(self.live) > allowance {
-            assert!(
-                self.tables > BACKLOG_TABLES,
-                "a compaction that does not fit was started needlessly: {self:?}"
-            );
+        let space = self.policy().compaction_space(&self.sizes());
+        if self.upper_tiers().min(self.engine) > space {
+            // A run of at least a quarter of the space may find no others to be merged with.
+            self.runs = self.runs.min(URGENT_RUNS.max(4 * self.pending / space.max(1)));
             self.is_compaction_paused = true;
         } else {
-            self.tables = 0;
+            // A compaction of a large engine rewrites its upper tiers, and does not reach the garbage below them.
+            let is_large = self.engine > 8 * self.options.table_bytes;
+            self.runs = 0;
             self.pending = 0;
             self.engine = if is_large { self.engine } else { self.live };
         }
@@ -160,10 +158,6 @@ impl Disk {
     fn reclaim(&mut self) {
         self.is_pass_running = false;
         let sizes = self.sizes();
-        if let Some(limit) = self.policy().merge_limit(&sizes) {
-            // A table of at least a quarter of the limit may find no others to be merged with.
-            self.tables = self.tables.min(URGENT_TABLES.max(4 * self.pending / limit.max(1)));
-        }
         let Some(min_gain) = self.policy().reclaim(&sizes) else { return };
         let needed = self.live as f64 / self.engine as f64;
         let copy = (sizes.engine.table_bytes as f64 * needed) as u64;
@@ -273,18 +267,6 @@ fn freeing_space_ends_every_state() {
         disk.settle();
         assert_eq!(disk.pressure(), DiskPressure::Normal, "{disk:?}");
     });
-}
-
-#[test]
-fn writes_fill_quarter_of_disk_although_every_compaction_fails() {
-    for seed in 0..20 {
-        let mut disk = Disk { is_compaction_paused: true, ..Disk::new(&mut ChaCha8Rng::seed_from_u64(seed)) };
-        while disk.stored < disk.size / 4 {
-            assert!(disk.write(Write::Add), "{disk:?}");
-            disk.checkpoint(Trigger::Poll);
-            disk.reclaim();
-        }
-    }
 }
 
 #[test]
