@@ -48,16 +48,21 @@ impl<H: Ord + Clone> Usage<H> {
         self.by_client.get(client).copied().unwrap_or(0)
     }
 
-    /// Charges `amount` to `client` if a pool of size `capacity` allows it.
-    fn try_charge(&mut self, capacity: u64, client: &H, amount: u64) -> bool {
-        let used = self.used_by(client).saturating_add(amount);
+    /// Returns `true` if a pool of size `capacity` can grant `amount` to a client that holds `used`.
+    fn fits(&self, capacity: u64, used: u64, amount: u64) -> bool {
+        let used = used.saturating_add(amount);
         let free = capacity.checked_sub(self.total.saturating_add(amount));
         // In a small pool, one reservation may exceed the capacity. Allow it only if the pool is unused.
-        let fits =
-            self.total == 0 || free.is_some_and(|free| free >= capacity / 4 || used <= (free / 3).max(1));
+        self.total == 0 || free.is_some_and(|free| free >= capacity / 4 || used <= (free / 3).max(1))
+    }
+
+    /// Charges `amount` to `client` if a pool of size `capacity` allows it.
+    fn try_charge(&mut self, capacity: u64, client: &H, amount: u64) -> bool {
+        let used = self.used_by(client);
+        let fits = self.fits(capacity, used, amount);
         if fits && amount > 0 {
             self.total += amount;
-            self.by_client.insert(client.clone(), used);
+            self.by_client.insert(client.clone(), used + amount);
         }
         fits
     }
@@ -71,25 +76,29 @@ impl<H: Ord + Clone> Usage<H> {
                 self.by_client.remove(client);
             }
         }
-        let mut waiting = std::mem::take(&mut self.waiting);
-        let mut granted = Vec::new();
-        // Take turns, so that one client's queue does not receive everything.
-        loop {
-            let before = granted.len();
-            waiting.retain(|client, queue| {
-                if let Some(first) = queue.first_entry()
-                    && self.try_charge(capacity, client, first.key().0)
-                {
-                    granted.push(first.remove());
-                }
-                !queue.is_empty()
-            });
-            if granted.len() == before {
-                break;
-            }
+        if self.waiting.is_empty() {
+            return Vec::new();
         }
-        self.waiting = waiting;
-        granted
+        std::iter::from_fn(|| self.grant_next(capacity)).collect()
+    }
+
+    /// Grants one waiting reservation that fits: that of the client that holds the least, and among those the oldest.
+    fn grant_next(&mut self, capacity: u64) -> Option<Waker> {
+        let candidates = self.waiting.iter().filter_map(|(client, queue)| {
+            let &(amount, sequence) = queue.keys().next()?;
+            let used = self.used_by(client);
+            self.fits(capacity, used, amount).then_some((used, sequence, client))
+        });
+        let (_, _, client) = candidates.min()?;
+        let client = client.clone();
+        let queue = self.waiting.get_mut(&client)?;
+        let ((amount, _), waker) = queue.pop_first()?;
+        if queue.is_empty() {
+            self.waiting.remove(&client);
+        }
+        let is_charged = self.try_charge(capacity, &client, amount);
+        debug_assert!(is_charged, "the reservation fits");
+        Some(waker)
     }
 }
 
@@ -321,6 +330,30 @@ mod tests {
         drop(held);
         assert!(poll(large.as_mut()).is_ready());
         assert!(is_unused(&pool));
+    }
+
+    #[test]
+    fn client_that_holds_least_is_granted_first() {
+        let pool = FairPool::new(100);
+        let mut large = pool.try_acquire(1, 50).expect("the pool is unused");
+        let _small = pool.try_acquire(2, 25).expect("three quarters");
+        let mut earlier = pin!(pool.acquire(1, 1));
+        let mut later = pin!(pool.acquire(2, 1));
+        assert!(poll(earlier.as_mut()).is_pending() && poll(later.as_mut()).is_pending());
+        assert!(large.resize(49));
+        assert!(poll(earlier.as_mut()).is_pending() && poll(later.as_mut()).is_ready());
+    }
+
+    #[test]
+    fn equal_clients_are_granted_in_order_of_arrival() {
+        let pool = FairPool::new(1);
+        let held = pool.try_acquire(1, 1);
+        let mut earlier = pin!(pool.acquire(2, 1));
+        let mut later = pin!(pool.acquire(1, 1));
+        assert!(poll(earlier.as_mut()).is_pending() && poll(later.as_mut()).is_pending());
+        drop(held);
+        assert!(pool.try_acquire(3, 1).is_none());
+        assert!(poll(later.as_mut()).is_pending() && poll(earlier.as_mut()).is_ready());
     }
 
     #[test]

@@ -43,7 +43,7 @@ use crate::watch::Watches;
 
 pub use export::{ClientExport, ExportKind, hash_range_in};
 pub use list::bucket_read_quorum;
-pub use memory::RequestMemory;
+pub use memory::InFlightMemory;
 pub use route::coordinator_shares;
 
 /// The time that a request waits for late replies after reaching its quorum, in microseconds.
@@ -86,12 +86,12 @@ pub struct Coordinator {
     dedup: DedupTable,
     /// The peers that requested this node's replication progress, each with the puts that must finish first.
     progress_waiters: Vec<(ReplyTo, BTreeSet<PutId>)>,
-    memory: RequestMemory,
+    memory: InFlightMemory,
 }
 
 impl Coordinator {
     /// Creates a coordinator that shares the request memory counter `memory` with the other shards.
-    pub fn new(memory: RequestMemory) -> Self {
+    pub fn new(memory: InFlightMemory) -> Self {
         Self { memory, ..Self::default() }
     }
 

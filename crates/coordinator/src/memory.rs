@@ -20,14 +20,14 @@ const WATCH_BYTES: u64 = 1 << 10;
 
 /// Node-wide counters of the bytes held by in-flight requests and by waiting watches.
 #[derive(Clone, Debug, Default)]
-pub struct RequestMemory {
+pub struct InFlightMemory {
     requests: Arc<AtomicU64>,
     /// The bytes of the requests that have responded, and wait for late replies.
     lingering: Arc<AtomicU64>,
     watches: Arc<OnceLock<Arc<FairPool<u64>>>>,
 }
 
-impl RequestMemory {
+impl InFlightMemory {
     /// Returns `true` if no request or watch holds any memory.
     pub(crate) fn is_unused(&self) -> bool {
         self.requests.load(Ordering::Relaxed) == 0
@@ -112,7 +112,7 @@ mod tests {
 
     #[test]
     fn watches_have_separate_limit_and_share_per_client() {
-        let memory = RequestMemory::default();
+        let memory = InFlightMemory::default();
         let max_bytes = 100 * WATCH_BYTES;
         let mut permits: Vec<_> = std::iter::from_fn(|| memory.try_acquire_watch(1, 10, max_bytes)).collect();
         assert_eq!(permits.len(), 75);

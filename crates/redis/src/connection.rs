@@ -9,8 +9,9 @@
 //! therefore follows the size of the previous replies, so that a slow client holds little memory. Each batch
 //! takes at least one round trip to other nodes, so it has as many commands as memory allows.
 //!
-//! A batch consists of [`Unit`]s. If their replies are much larger than expected, the batch pauses. The remaining units
-//! then run in *slices*, each after the earlier replies were sent. A unit whose replies do not fit in its slice runs alone.
+//! A batch consists of [`Unit`]s ([`crate::executor`] defines the terms). If their replies are much larger than expected, the
+//! batch pauses. It resumes a few units at a time, after the earlier replies were sent. A unit whose replies still do not fit
+//! runs alone.
 
 use std::io;
 use std::sync::Arc;
@@ -55,10 +56,10 @@ const MAX_COMMAND_BYTES: usize = MAX_OBJECT_BYTES as usize;
 const BATCH_REQUEST_BYTES: usize = 4 << 20;
 /// The intended total size of the replies to a batch's reads, in bytes.
 const BATCH_REPLY_BYTES: usize = 1 << 20;
-/// The size of the replies to reads at which a batch or a slice pauses, in bytes.
+/// The size of the replies to reads at which a batch pauses, in bytes.
 const PAUSE_REPLY_BYTES: usize = 4 * BATCH_REPLY_BYTES;
-/// The maximum number of reads in a slice. It limits the number that run alone if the slice pauses too.
-const MAX_SLICE_READS: usize = 32;
+/// The maximum number of reads that a paused batch resumes together. It limits the number that run alone after another pause.
+const MAX_RESUMED_READS: usize = 32;
 /// The time for which the input buffer may be full and the output blocked before the node assumes that the
 /// client does not read until it has sent everything.
 const PIPELINE_STALL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -424,21 +425,21 @@ impl Connection {
         let is_complete = self.run_concurrently(&mut units).await;
         let batch_bytes = self.memory.bytes().saturating_sub(self.input_bytes);
         let mut finished = Vec::with_capacity(units.len());
-        // The number of unfinished units in the current slice, and the memory of the batch with that slice.
-        let mut slice_units = if is_complete { units.len() } else { 0 };
-        let mut slice_bytes = batch_bytes;
+        // The number of units that have started but not finished, and the memory of the batch with their replies.
+        let mut started_units = if is_complete { units.len() } else { 0 };
+        let mut started_bytes = batch_bytes;
         let mut units = units.into_iter();
         loop {
-            if slice_units == 0 && units.as_slice().first().is_some_and(Unit::is_pending) {
+            if started_units == 0 && units.as_slice().first().is_some_and(Unit::is_pending) {
                 is_split |= Box::pin(self.release_replies(stream, &mut finished, batch_bytes)).await?;
-                slice_units = slice_length(units.as_slice(), self.max_reads().min(MAX_SLICE_READS));
-                Box::pin(self.run_concurrently(&mut units.as_mut_slice()[..slice_units])).await;
-                slice_bytes = self.memory.bytes().saturating_sub(self.input_bytes);
+                started_units = units_to_resume(units.as_slice(), self.max_reads().min(MAX_RESUMED_READS));
+                Box::pin(self.run_concurrently(&mut units.as_mut_slice()[..started_units])).await;
+                started_bytes = self.memory.bytes().saturating_sub(self.input_bytes);
             }
             let Some(mut unit) = units.next() else { break };
-            slice_units = slice_units.saturating_sub(1);
+            started_units = started_units.saturating_sub(1);
             if unit.is_pending() {
-                is_split |= Box::pin(self.release_replies(stream, &mut finished, slice_bytes)).await?;
+                is_split |= Box::pin(self.release_replies(stream, &mut finished, started_bytes)).await?;
                 Box::pin(self.run_alone(stream, &mut unit)).await;
             }
             self.finish_unit(unit, &mut finished).await;
@@ -642,7 +643,7 @@ impl Connection {
 }
 
 /// Returns the number of leading units that together have `max_reads` pending reads, or of all if they have fewer.
-fn slice_length(units: &[Unit], max_reads: usize) -> usize {
+fn units_to_resume(units: &[Unit], max_reads: usize) -> usize {
     let mut reads = 0;
     let last = units.iter().position(|unit| {
         reads += unit.reads();

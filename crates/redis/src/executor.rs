@@ -2,7 +2,18 @@
 //!
 //! A put waits for disk I/O, so running commands sequentially would defeat pipelining. Steps on different
 //! keys run concurrently, except for writes to strict keys. Steps on the same key keep their order, and share gets
-//! and puts (see `key_batch`). A get asks for only those fields or members that its reads need.
+//! and puts (see `operation`). A get asks for only those fields or members that its reads need.
+//!
+//! # Terms
+//!
+//! | Term | Meaning |
+//! |---|---|
+//! | Batch | The units that a connection parses before it runs any of them |
+//! | Unit | One command, or one transaction |
+//! | Step | A unit's read or write of one key |
+//! | Group | The steps of a unit that must be in the same operation |
+//! | Operation | One get or put, which combines consecutive groups on one key |
+//! | Round | The operations that may run concurrently. They have different keys |
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -20,14 +31,14 @@ use gramme_quorum::{DEFAULT_TIMEOUT_MS, GetError, GetOptions, PutError, RetryCla
 use gramme_resp::Reply;
 use gramme_runtime::driver::Handle;
 use gramme_runtime::metrics::{Operation, Rejection};
-use gramme_runtime::requests::{self, RequestError};
+use gramme_runtime::requests::{self, MIN_RUN_TIMEOUT_MS, RequestError};
 
 use crate::diagnostics::SlowestRequest;
 use crate::error::{
     Outcome, error, from_request_error, may_be_stored, reply_out_of_memory, strict_write_withheld,
 };
-use crate::key_batch::{KeyBatch, StepGroup, combine};
 use crate::memory::{ReplyMemory, STEP_BYTES};
+use crate::operation::{KeyOperation, StepGroup, combine};
 use crate::plan::{Action, Derived, Effect, Entry, Step, as_ok, projection};
 use crate::recent_writes::{MAX_RECENT_WRITES, RecentWrites};
 use crate::scripts::messages::take_messages;
@@ -40,8 +51,6 @@ use crate::transaction::{Watch, WatchedKey, WatchedVersion};
 /// three seconds in total.
 const MAX_BUSY_RETRIES: u32 = 16;
 const BUSY_BACKOFF_STEP: Duration = Duration::from_millis(22);
-/// The shortest timeout for a retry. With less, a write would often end with an unknown outcome instead of a rejection.
-const MIN_RETRY_TIMEOUT_MS: u32 = 1_000;
 
 /// The executor of one batch of commands from a connection.
 pub(crate) struct Executor<'a> {
@@ -107,8 +116,8 @@ impl Progress {
     }
 }
 
-/// The attempts of a read or write on an overloaded node. They share one request timeout, so that a write cannot start
-/// after a client has waited for that long.
+/// The attempts of a read or write whose coordinator or replicas are overloaded. They share one request timeout, so that a
+/// write cannot start after a client has waited for that long. A wait for admission that times out leaves no time for a retry.
 struct Attempts {
     started_at: tokio::time::Instant,
     retries: u32,
@@ -130,7 +139,7 @@ impl Attempts {
         Box::pin(tokio::time::sleep(BUSY_BACKOFF_STEP * self.retries)).await;
         let elapsed_ms = u32::try_from(self.started_at.elapsed().as_millis()).unwrap_or(u32::MAX);
         self.timeout_ms = DEFAULT_TIMEOUT_MS.saturating_sub(elapsed_ms);
-        self.timeout_ms >= MIN_RETRY_TIMEOUT_MS
+        self.timeout_ms >= MIN_RUN_TIMEOUT_MS
     }
 }
 
@@ -190,24 +199,24 @@ impl<'a> Executor<'a> {
     pub(crate) async fn run_groups(&mut self, groups: Vec<StepGroup<'_>>, may_defer: bool) -> bool {
         let last_written: Vec<Key> =
             groups.iter().rev().filter_map(StepGroup::written_key).take(MAX_RECENT_WRITES).cloned().collect();
-        let mut batches = combine(groups, self.server.handle.shared.max_value_bytes);
-        let mut rest = &mut batches[..];
+        let mut operations = combine(groups, self.server.handle.shared.max_value_bytes);
+        let mut rest = &mut operations[..];
         let mut is_complete = true;
         // Later rounds must not overtake a deferred step.
-        while is_complete && let Some(round) = rest.first().map(|batch| batch.round) {
-            let mut count = rest.partition_point(|batch| batch.round == round) as u64;
+        while is_complete && let Some(round) = rest.first().map(|operation| operation.round) {
+            let mut count = rest.partition_point(|operation| operation.round == round);
             let mut script_permits = None;
-            if rest[..count as usize].iter().any(KeyBatch::has_scripts) {
-                let permits =
-                    Box::pin(self.server.script_permits.acquire_up_to(self.handle.client_id.clone(), count))
-                        .await;
-                count = script_permits.insert(permits).amount();
+            if rest[..count].iter().any(KeyOperation::has_scripts) {
+                let permits = Box::pin(
+                    self.server.script_permits.acquire_up_to(self.handle.client_id.clone(), count as u64),
+                )
+                .await;
+                count = script_permits.insert(permits).amount() as usize;
             }
-            let permits = self.server.permits.acquire_up_to(self.handle.client_id.clone(), count).await;
-            let (wave, later) = rest.split_at_mut(permits.amount() as usize);
-            let outcomes = self.send_concurrently(wave).await;
+            let (sent, later) = rest.split_at_mut(self.handle.concurrency(count));
+            let outcomes = self.send_concurrently(sent).await;
             // Other connections must be able to run while this one waits for memory.
-            drop((permits, script_permits));
+            drop(script_permits);
             self.memory.shrink_to_fit();
             // Connections that got memory for one reply at a time would block each other.
             let missing: usize = outcomes.iter().flatten().filter_map(Progress::missing_bytes).sum();
@@ -215,17 +224,17 @@ impl<'a> Executor<'a> {
                 // After a timeout, `finish` fails the steps that lack memory.
                 let _ = self.wait_for_memory(missing).await;
             }
-            for (batch, mut outcome) in wave.iter_mut().zip(outcomes) {
+            for (operation, mut outcome) in sent.iter_mut().zip(outcomes) {
                 if let Ok(Progress::NeedsMemory { .. }) = outcome {
-                    outcome = Box::pin(self.finish(batch, outcome, may_defer)).await;
+                    outcome = Box::pin(self.finish(operation, outcome, may_defer)).await;
                 }
                 match outcome {
                     Ok(Progress::NeedsMemory { .. }) => is_complete = false,
                     // A command that exceeds a limit must not fail the commands that it is grouped with.
-                    Err(RequestError::Put(failed)) if batch.should_split(&failed) => {
-                        self.run_individually(batch).await;
+                    Err(RequestError::Put(failed)) if operation.should_split(&failed) => {
+                        self.run_individually(operation).await;
                     }
-                    outcome => self.record_outcome(batch, outcome),
+                    outcome => self.record_outcome(operation, outcome),
                 }
             }
             rest = later;
@@ -235,33 +244,37 @@ impl<'a> Executor<'a> {
             self.recent_writes.keep(key);
         }
         if may_defer && self.state.slowest.is_none() {
-            self.state.slowest = batches.iter().max_by_key(|batch| batch.duration).map(|batch| {
-                let KeyBatch { name, duration, bytes, .. } = *batch;
-                SlowestRequest { duration, name, key: batch.key().clone(), bytes }
-            });
+            self.state.slowest =
+                operations.iter().max_by_key(|operation| operation.duration).map(|operation| {
+                    let KeyOperation { name, duration, bytes, .. } = *operation;
+                    SlowestRequest { duration, name, key: operation.key().clone(), bytes }
+                });
         }
         is_complete
     }
 
-    /// Sends the gets and puts of batches on different keys, and records their durations.
-    async fn send_concurrently(&self, batches: &mut [KeyBatch<'_>]) -> Vec<Result<Progress, RequestError>> {
+    /// Sends the gets and puts of operations on different keys, and records their durations.
+    async fn send_concurrently(
+        &self,
+        operations: &mut [KeyOperation<'_>],
+    ) -> Vec<Result<Progress, RequestError>> {
         let started_at = Instant::now();
-        join_all(batches.iter_mut().map(|batch| async move {
-            let outcome = self.send(batch).await;
-            batch.duration = started_at.elapsed();
+        join_all(operations.iter_mut().map(|operation| async move {
+            let outcome = self.send(operation).await;
+            operation.duration = started_at.elapsed();
             outcome
         }))
         .await
     }
 
-    /// Runs each Redis command of a single-key batch as a separate put, after the combined put exceeded a
+    /// Runs each Redis command of an operation as a separate put, after the combined put exceeded a
     /// limit or the free disk space.
     ///
     /// An oversized command must not fail the commands of other callers that share the connection.
-    async fn run_individually(&mut self, batch: &mut KeyBatch<'_>) {
-        debug_assert!(!batch.is_atomic, "a transaction is never split");
-        for step in &mut batch.steps {
-            let mut single = KeyBatch::new(StepGroup::single(batch.name, step), 0);
+    async fn run_individually(&mut self, operation: &mut KeyOperation<'_>) {
+        debug_assert!(!operation.is_atomic, "a transaction is never split");
+        for step in &mut operation.steps {
+            let mut single = KeyOperation::new(StepGroup::single(operation.name, step), 0);
             let outcome = Box::pin(self.send(&mut single)).await;
             let outcome = Box::pin(self.finish(&mut single, outcome, false)).await;
             self.record_outcome(&mut single, outcome);
@@ -346,13 +359,13 @@ impl<'a> Executor<'a> {
         self.wait_for_memory(bytes).await.map(|()| None)
     }
 
-    /// Runs the steps of a batch whose replies got no memory, by waiting for it and sending them again. If
+    /// Runs the steps of an operation whose replies got no memory, by waiting for it and sending them again. If
     /// `may_defer` is set, leaves the steps whose replies would exceed the memory limit pending.
     ///
     /// Keeping the value during the wait would use the memory that is missing.
     async fn finish(
         &mut self,
-        batch: &mut KeyBatch<'_>,
+        operation: &mut KeyOperation<'_>,
         outcome: Result<Progress, RequestError>,
         may_defer: bool,
     ) -> Result<Progress, RequestError> {
@@ -362,39 +375,41 @@ impl<'a> Executor<'a> {
                 break;
             }
             if let Err(reply) = self.wait_for_memory(bytes).await {
-                batch.answer_pending(&reply);
+                operation.answer_pending(&reply);
                 return Ok(Progress::NOTHING_WRITTEN);
             }
-            progress = self.send(batch).await?;
+            progress = self.send(operation).await?;
         }
         Ok(progress)
     }
 
-    /// Sends the get or put for the pending steps of a batch, and reserves memory for the replies as soon as they
+    /// Sends the get or put for the pending steps of an operation, and reserves memory for the replies as soon as they
     /// arrive.
-    async fn send(&self, batch: &mut KeyBatch<'_>) -> Result<Progress, RequestError> {
-        match batch.steps[0].action {
-            Action::Read(_) => self.send_get(batch).await,
-            Action::Write(..) if self.scope == Scope::UnsettledUnit && batch.steps[0].is_strict_write() => {
-                batch.answer_pending(&strict_write_withheld());
+    async fn send(&self, operation: &mut KeyOperation<'_>) -> Result<Progress, RequestError> {
+        match operation.steps[0].action {
+            Action::Read(_) => self.send_get(operation).await,
+            Action::Write(..)
+                if self.scope == Scope::UnsettledUnit && operation.steps[0].is_strict_write() =>
+            {
+                operation.answer_pending(&strict_write_withheld());
                 Ok(Progress::NOTHING_WRITTEN)
             }
-            Action::Write(..) => self.send_put(batch).await,
+            Action::Write(..) => self.send_put(operation).await,
         }
     }
 
-    async fn send_get(&self, batch: &mut KeyBatch<'_>) -> Result<Progress, RequestError> {
-        let first = batch.steps.partition_point(|step| !step.is_pending());
-        debug_assert!(first < batch.steps.len(), "a get has a pending step");
-        let needed = projection(batch.steps[first..].iter().filter_map(|step| step.action.query()));
-        let entry = self.read(batch.key(), needed.as_ref()).await?;
-        batch.bytes = entry.as_ref().map_or(0, |entry| entry.bytes);
-        // The replies of a batch share the same buffer, so count it only once.
-        let mut uncounted = batch.bytes;
+    async fn send_get(&self, operation: &mut KeyOperation<'_>) -> Result<Progress, RequestError> {
+        let first = operation.steps.partition_point(|step| !step.is_pending());
+        debug_assert!(first < operation.steps.len(), "a get has a pending step");
+        let needed = projection(operation.steps[first..].iter().filter_map(|step| step.action.query()));
+        let entry = self.read(operation.key(), needed.as_ref()).await?;
+        operation.bytes = entry.as_ref().map_or(0, |entry| entry.bytes);
+        // The replies of an operation share the same buffer, so count it only once.
+        let mut uncounted = operation.bytes;
         let mut permit = self.memory.permit();
         let mut answered = 0;
         let mut progress = Progress::NOTHING_WRITTEN;
-        for step in &mut batch.steps[first..] {
+        for step in &mut operation.steps[first..] {
             let reply = step.action.query().map_or(Reply::Null, |query| query.run(entry.as_ref()));
             let has_bytes = matches!(
                 reply,
@@ -402,9 +417,9 @@ impl<'a> Executor<'a> {
             );
             let bytes = reply.size().max(if has_bytes { std::mem::take(&mut uncounted) } else { 0 });
             if self.has_read_enough() || !permit.try_grow(bytes) {
-                if batch.is_atomic {
+                if operation.is_atomic {
                     // The reads of a block must see one value, so they all run again.
-                    batch.drop_replies();
+                    operation.drop_replies();
                     return Ok(Progress::NeedsMemory { bytes: permit.bytes() + bytes });
                 }
                 progress = Progress::NeedsMemory { bytes };
@@ -421,12 +436,12 @@ impl<'a> Executor<'a> {
         Ok(progress)
     }
 
-    async fn send_put(&self, batch: &mut KeyBatch<'_>) -> Result<Progress, RequestError> {
-        debug_assert!(batch.steps.iter().all(|step| step.is_pending()), "a write runs once");
-        let key = batch.key();
-        let read_only = batch.steps[0].read_only;
-        let has_scripts = batch.has_scripts();
-        let commands: Vec<&Command> = batch.commands().collect();
+    async fn send_put(&self, operation: &mut KeyOperation<'_>) -> Result<Progress, RequestError> {
+        debug_assert!(operation.steps.iter().all(|step| step.is_pending()), "a write runs once");
+        let key = operation.key();
+        let read_only = operation.steps[0].read_only;
+        let has_scripts = operation.has_scripts();
+        let commands: Vec<&Command> = operation.commands().collect();
         // A write cannot run again if its reply gets no memory, so reserve the memory first.
         let mut permit = self.memory.permit();
         if let [earlier @ .., last] = &commands[..]
@@ -445,7 +460,7 @@ impl<'a> Executor<'a> {
             true => match Box::pin(self.run_scripts(key, &commands, read_only)).await? {
                 ScriptRun::Done { replies, context } => (replies, context),
                 ScriptRun::Discarded(error) => {
-                    batch.answer_pending(&error);
+                    operation.answer_pending(&error);
                     return Ok(Progress::NOTHING_WRITTEN);
                 }
                 ScriptRun::NeedsMemory { bytes } => return Ok(Progress::NeedsMemory { bytes }),
@@ -453,7 +468,7 @@ impl<'a> Executor<'a> {
             false => self.write(key, &commands).await.map(|stored| (stored.replies, stored.context))?,
         };
         drop(permit);
-        for (step, mut result) in batch.steps.iter_mut().zip(results) {
+        for (step, mut result) in operation.steps.iter_mut().zip(results) {
             if step.action.command().is_some_and(is_script) {
                 step.messages = take_messages(&mut result);
             }
@@ -462,17 +477,17 @@ impl<'a> Executor<'a> {
             }
         }
         // Another node may have sent too few results. The writes must not run again.
-        batch.answer_pending(&Reply::Null);
+        operation.answer_pending(&Reply::Null);
         if has_scripts && context.is_empty() {
             // Nothing was written, so the scripts can run again once there is memory for their replies.
-            let bytes = batch.steps.iter().map(|step| step.result_bytes()).sum();
+            let bytes = operation.steps.iter().map(|step| step.result_bytes()).sum();
             if self.memory.try_reserve(bytes) {
                 return Ok(Progress::NOTHING_WRITTEN);
             }
-            batch.drop_replies();
+            operation.drop_replies();
             return Ok(Progress::NeedsMemory { bytes });
         }
-        for step in &mut batch.steps {
+        for step in &mut operation.steps {
             if !self.memory.try_reserve(step.result_bytes()) {
                 self.server.handle.shared.rejections.record(Rejection::Memory, &self.handle.client_id);
                 step.reply = Some(reply_out_of_memory());
@@ -564,21 +579,21 @@ impl<'a> Executor<'a> {
         self.watched.as_deref().filter(|_| self.is_guarded)?.version.get()
     }
 
-    /// Fails the steps of a batch, or remembers its write for the connection's read-your-writes guarantee.
-    fn record_outcome(&mut self, batch: &mut KeyBatch<'_>, outcome: Result<Progress, RequestError>) {
+    /// Fails the steps of an operation, or remembers its write for the connection's read-your-writes guarantee.
+    fn record_outcome(&mut self, operation: &mut KeyOperation<'_>, outcome: Result<Progress, RequestError>) {
         let context = match outcome {
             Ok(Progress::Done { context }) => context,
             Ok(Progress::NeedsMemory { .. }) => {
-                return debug_panic!("a deferred batch has no outcome");
+                return debug_panic!("a deferred operation has no outcome");
             }
             Err(failed) => {
-                batch.drop_replies();
-                return batch.answer_pending(&self.fail(batch.key(), &failed));
+                operation.drop_replies();
+                return operation.answer_pending(&self.fail(operation.key(), &failed));
             }
         };
         self.state.has_written |= !context.is_empty();
-        if !context.is_empty() && !batch.key().is_strict() {
-            self.recent_writes.record(batch.key().clone(), context);
+        if !context.is_empty() && !operation.key().is_strict() {
+            self.recent_writes.record(operation.key().clone(), context);
         }
     }
 

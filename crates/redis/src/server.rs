@@ -34,10 +34,8 @@ pub struct Server {
     pub(crate) sentinel_master_names: Vec<String>,
     /// The member whose clients were last told to fail over.
     pub(crate) failovers: watch::Sender<NodeInfo>,
-    /// The permits for concurrent gets and puts. Under load, Redis clients expect to wait rather than
-    /// be rejected.
-    pub(crate) permits: Arc<FairPool<ClientId>>,
-    /// The permits that limit the share of `permits` for scripts, which can wait for a thread for a long time.
+    /// The permits for operations with scripts, which can wait for a thread for a long time and must not crowd out
+    /// other commands. They are acquired before admission, never after it.
     pub(crate) script_permits: Arc<FairPool<ClientId>>,
     pub(crate) unsupported: UnsupportedCounts,
     pub(crate) command_stats: CommandStats,
@@ -62,7 +60,6 @@ impl Server {
     ///
     /// The node runs scripts until the result is dropped.
     pub fn start(handle: Handle, config: &Config) -> Arc<Self> {
-        let permits = (config.max_concurrent_requests as u64).div_ceil(3);
         let server = Arc::new(Self {
             handle: handle.clone().with_interface(Interface::Redis),
             scripts: Scripts::new(config.worker_threads.into(), &handle.shared.budget),
@@ -74,8 +71,7 @@ impl Server {
             is_cluster_mode: config.redis_cluster_mode,
             sentinel_master_names: config.sentinel_master_names.clone(),
             failovers: watch::Sender::default(),
-            permits: FairPool::new(permits),
-            script_permits: FairPool::new(permits.div_ceil(2)),
+            script_permits: FairPool::new((config.max_concurrent_requests as u64).div_ceil(6)),
             unsupported: UnsupportedCounts::default(),
             command_stats: CommandStats::new(CommandSpec::all().len()),
             keyspace: Keyspace::new(config.worker_threads.into()),

@@ -5,7 +5,7 @@
 //! key's coordinator runs. A command with several keys, such as `DEL a b`, contributes one single-key command to each
 //! script.
 //!
-//! The order of the groups matters if one writes a strict key (see `key_batch`). A strict key's group takes the place of
+//! The order of the groups matters if one writes a strict key (see `operation`). A strict key's group takes the place of
 //! its last write, and a plain key's that of its first, so that a lock's release follows the writes before it.
 //!
 //! A command such as `ZUNIONSTORE` is a barrier, because it reads other keys. If the next part uses its destination, its
@@ -26,9 +26,9 @@ use gramme_resp::{Reply, Version};
 
 use crate::error::{Outcome, coded, error, needs_upgrade, too_large};
 use crate::executor::Executor;
-use crate::key_batch::StepGroup;
 use crate::listing::ClientInput;
 use crate::memory::RequestMemory;
+use crate::operation::StepGroup;
 use crate::plan::{Action, BarrierCommand, Derived, Effect, Fold, Plan, Step, as_ok};
 use crate::pubsub::{self, PubSubCommand};
 use crate::scripts::commands::ScriptCommand;
@@ -662,7 +662,7 @@ mod tests {
     use gramme_redis_data::plan::passthrough;
 
     use super::*;
-    use crate::key_batch::{self, KeyBatch};
+    use crate::operation::{self, KeyOperation};
     use crate::plan::{Query, type_reply};
     use crate::scripts::transaction_commands;
     use crate::unit::Unit;
@@ -718,15 +718,15 @@ mod tests {
 
     /// Describes each request by the commands of its script, or else by its key and its number of steps.
     fn describe(groups: Vec<StepGroup<'_>>, max_bytes: usize) -> Vec<String> {
-        let describe = |batch: &KeyBatch<'_>| {
-            let script = batch.commands().filter_map(transaction_commands).flatten();
+        let describe = |operation: &KeyOperation<'_>| {
+            let script = operation.commands().filter_map(transaction_commands).flatten();
             let script: Vec<_> = script.map(|words| words.concat().escape_ascii().to_string()).collect();
             match script.is_empty() {
-                true => format!("{}{}", batch.key().key().escape_ascii(), batch.steps.len()),
+                true => format!("{}{}", operation.key().key().escape_ascii(), operation.steps.len()),
                 false => script.join(" "),
             }
         };
-        key_batch::combine(groups, max_bytes).iter().map(describe).collect()
+        operation::combine(groups, max_bytes).iter().map(describe).collect()
     }
 
     /// Returns the units of a pipeline whose blocks are in brackets.
@@ -755,10 +755,10 @@ mod tests {
         for unit in &mut units {
             unit.lend_steps(&mut groups);
         }
-        let batches = key_batch::combine(groups, MAX_VALUE_BYTES);
-        let rounds = batches.chunk_by(|one, next| one.round == next.round);
+        let operations = operation::combine(groups, MAX_VALUE_BYTES);
+        let rounds = operations.chunk_by(|one, next| one.round == next.round);
         let words: Vec<String> = rounds
-            .map(|round| round.iter().map(|batch| char::from(batch.key().key()[0])).collect())
+            .map(|round| round.iter().map(|operation| char::from(operation.key().key()[0])).collect())
             .collect();
         words.join(" ")
     }
@@ -872,8 +872,8 @@ mod tests {
     #[test]
     fn replies_return_to_their_commands() {
         let mut transaction = transaction("Rba Daab");
-        let batches = key_batch::combine(transaction.first_groups().collect(), 0);
-        for (nth, step) in batches.into_iter().flat_map(|batch| batch.steps).enumerate() {
+        let operations = operation::combine(transaction.first_groups().collect(), 0);
+        for (nth, step) in operations.into_iter().flat_map(|operation| operation.steps).enumerate() {
             step.reply = Some(nth.into());
         }
         assert_eq!(transaction.first_groups().count(), 0);

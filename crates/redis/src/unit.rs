@@ -8,9 +8,9 @@ use std::ops::AddAssign;
 use gramme_resp::{Reply, Version};
 
 use crate::executor::Executor;
-use crate::key_batch::StepGroup;
 use crate::listing::ClientInput;
 use crate::memory::STEP_BYTES;
+use crate::operation::StepGroup;
 use crate::plan::{Plan, Step};
 use crate::scripts::is_script;
 use crate::session::ConnectionState;

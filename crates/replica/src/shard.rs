@@ -7,7 +7,7 @@
 use gramme_api::{ClientRequest, RecoveringPartition, Response};
 use gramme_base::debug_panic;
 use gramme_cluster::ClusterState;
-use gramme_coordinator::{ClientExport, Coordinator, ExportKind, RequestMemory, hash_range_in};
+use gramme_coordinator::{ClientExport, Coordinator, ExportKind, InFlightMemory, hash_range_in};
 use gramme_gossip::MemberState;
 use gramme_quorum::{GetError, ReplicaError};
 use gramme_repair::{AntiEntropy, HintedHandoff, Scrub};
@@ -41,7 +41,7 @@ pub(crate) struct Shard {
 
 impl Shard {
     /// Creates an idle shard.
-    pub(crate) fn new(cx: StepContext, store: ShardStore, memory: RequestMemory) -> Self {
+    pub(crate) fn new(cx: StepContext, store: ShardStore, memory: InFlightMemory) -> Self {
         Self {
             cx,
             store,

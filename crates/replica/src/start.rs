@@ -8,7 +8,7 @@ use gramme_base::{Codec, DecodeError, NewerFormatError, planted};
 use gramme_cluster::{
     Buckets, ClusterState, LAYOUT, Members, PROPERTIES, PROVISIONAL_DELAY_US, PartitionMap, RollbackDetector,
 };
-use gramme_coordinator::RequestMemory;
+use gramme_coordinator::InFlightMemory;
 use gramme_merkle::{Leaf, Tree};
 use gramme_quorum::ActorEpoch;
 use gramme_ring::{KeyHash, Layout, NodeId, PartitionId};
@@ -178,7 +178,7 @@ fn create_shards(
         rng
     };
     let mut secret = stream(1);
-    let memory = RequestMemory::default();
+    let memory = InFlightMemory::default();
     let config = Arc::new(config);
     // If the clock is behind, all runs that find the same record have the same boot time. That happens in a copy of the
     // directory, and after a run that ended before its record was durable.

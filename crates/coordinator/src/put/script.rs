@@ -19,7 +19,7 @@ use gramme_step::{Effect, Instant, RequestId, ScriptJob, ScriptResult};
 
 use super::PutEvent;
 use crate::Coordinator;
-use crate::memory::{MemoryPermit, RequestMemory};
+use crate::memory::{InFlightMemory, MemoryPermit};
 use crate::strict::ProposalEvent;
 
 /// The maximum size in bytes of a value whose scripts run even if the copies have reached their memory limit.
@@ -30,7 +30,7 @@ const SMALL_COPY_BYTES: usize = 4 << 10;
 pub(crate) struct ScriptLocks {
     locks: BTreeMap<Key, ScriptLock>,
     /// The total size of the values of those keys.
-    copies: RequestMemory,
+    copies: InFlightMemory,
 }
 
 #[derive(Debug)]

@@ -24,9 +24,9 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
+use super::admission::Admission;
 use super::disk::Commits;
 use super::disk_monitor::DiskMonitor;
-use super::listing_pool::ListingPool;
 use super::peers::PeerSnapshot;
 use super::read_queue::ReadPools;
 use super::request_queue::{self, RequestQueue};
@@ -37,7 +37,7 @@ use crate::access::Authorizer;
 use crate::clock::ClusterClock;
 use crate::history::History;
 use crate::memory::MemoryBudget;
-use crate::metrics::{ConnectionCounts, Interface, Metrics, Operation, Rejections};
+use crate::metrics::{ConnectionCounts, Interface, Metrics, Operation, Rejection, Rejections};
 use crate::node_info::NodeInfo;
 use crate::slow_log::SlowLog;
 
@@ -69,10 +69,8 @@ pub struct Shared {
     pub memory: Arc<ClientMemory>,
     /// The subscriptions at this node, and the messages that wait for them.
     pub pubsub: Arc<Broker>,
-    /// The permits that limit the number of listing pages that are read concurrently.
-    pub(crate) listing_pool: ListingPool,
     pub(super) read_pools: ReadPools,
-    /// The number of HTTP and Redis requests that exceeded their client's share.
+    /// The number of HTTP and Redis requests that were not admitted.
     overloads: AtomicU64,
     /// The expiry of the node's certificate as Unix time in seconds.
     pub cert_expires_at: AtomicU64,
@@ -145,7 +143,6 @@ impl Shared {
             connections,
             memory,
             pubsub: Broker::new(rand::random(), budget.pubsub),
-            listing_pool: ListingPool::new(),
             read_pools: ReadPools::new(budget.native_clients),
             overloads: AtomicU64::new(0),
             cert_expires_at: AtomicU64::new(0),
@@ -357,16 +354,16 @@ const UNRESPONSIVE_TIMEOUT: Duration = Duration::from_secs(10);
 const IDENTITY_CONFLICT_TTL: Duration = Duration::from_secs(15);
 
 /// The request queues of the worker threads, with the replica that maps requests to shards.
-#[derive(Clone)]
 pub(super) struct RequestQueues {
     pub(super) replica: Arc<Replica>,
-    pub(super) workers: Arc<[RequestQueue]>,
+    pub(super) workers: Vec<RequestQueue>,
+    pub(super) admission: Admission,
 }
 
 /// A handle for sending client requests to the node's driver. Cheap to clone.
 #[derive(Clone)]
 pub struct Handle {
-    queues: RequestQueues,
+    queues: Arc<RequestQueues>,
     pub shared: Arc<Shared>,
     /// The client on whose behalf requests are sent.
     pub client_id: ClientId,
@@ -380,7 +377,7 @@ pub struct Handle {
 impl Handle {
     pub(super) fn new(queues: RequestQueues, shared: Arc<Shared>) -> Self {
         Self {
-            queues,
+            queues: Arc::new(queues),
             shared,
             client_id: ClientId::Address(Ipv4Addr::LOCALHOST.into()),
             connection: None,
@@ -405,35 +402,33 @@ impl Handle {
         Self { client_id, ..self.clone() }
     }
 
+    /// Returns the number of `wanted` requests that a pipeline should send together at the node's current load, which is at
+    /// least one. Reserves nothing.
+    pub fn concurrency(&self, wanted: usize) -> usize {
+        self.queues.admission.concurrency(&self.client_id, wanted)
+    }
+
     /// Sends a client request to the local node's worker for the responsible shard, and waits for the
     /// response. Returns `None` if the node is shutting down.
-    pub async fn request(&self, request: ClientRequest) -> Option<Response> {
+    ///
+    /// On a busy node, the request first waits for admission. If it is not admitted in time, it fails as overloaded and has
+    /// changed nothing.
+    pub async fn request(&self, mut request: ClientRequest) -> Option<Response> {
         let shard = self.queues.replica.shard_of(&request);
         // The Redis interface logs whole commands instead.
         let subject = (self.interface == Some(Interface::Http)).then(|| Subject::of(&request)).flatten();
-        let is_limited = matches!(
-            request,
-            ClientRequest::Get(_)
-                | ClientRequest::Put(_)
-                | ClientRequest::Range(_)
-                | ClientRequest::IndexQuery(_)
-        );
-        let slot = match self.interface.filter(|_| is_limited) {
-            Some(interface) => {
-                match self.queues.workers[shard].in_progress.try_acquire(self.client_id.clone(), 1) {
-                    None => return Some(self.reject(interface, &request)),
-                    slot => slot,
-                }
-            }
-            None => None,
+        let subject = subject.map(|subject| (subject, Instant::now()));
+        let is_internal = self.interface.is_none();
+        let Some(permit) =
+            self.queues.admission.admit(shard, &self.client_id, is_internal, &mut request).await
+        else {
+            return Some(self.reject(&request));
         };
         if let Some(connection) = &self.connection {
             connection.set_has_started(true);
         }
-        let subject = subject.map(|subject| (subject, Instant::now()));
         let response =
-            request_queue::send_request(&self.queues.workers, shard, request, self.interface).await?;
-        drop(slot);
+            request_queue::send_request(&self.queues.workers, shard, request, permit, self.interface).await?;
         if let Some((subject, started_at)) = subject {
             subject.observe(
                 &self.shared,
@@ -449,16 +444,27 @@ impl Handle {
         Some(response)
     }
 
-    /// Returns the response to a get, put, range query or index query that exceeds the client's share.
-    fn reject(&self, interface: Interface, request: &ClientRequest) -> Response {
+    /// Counts a request that was not admitted, and returns its response.
+    fn reject(&self, request: &ClientRequest) -> Response {
         let response = match request {
+            ClientRequest::ListKeys(_) => {
+                self.shared.rejections.record(Rejection::Listings, &self.client_id);
+                return Response::ListKeys(Err(GetError::Overloaded));
+            }
             ClientRequest::Put(_) => Response::Put(Err(PutError::Overloaded)),
             ClientRequest::Range(_) => Response::Range(Err(GetError::Overloaded)),
             ClientRequest::IndexQuery(_) => Response::IndexQuery(Err(GetError::Overloaded)),
             _ => Response::Get(Err(GetError::Overloaded)),
         };
         self.shared.overloads.fetch_add(1, Ordering::Relaxed);
-        self.shared.record_request(interface, Operation::from_request(request), &response, Duration::ZERO);
+        if let Some(interface) = self.interface {
+            self.shared.record_request(
+                interface,
+                Operation::from_request(request),
+                &response,
+                Duration::ZERO,
+            );
+        }
         response
     }
 

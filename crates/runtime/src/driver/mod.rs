@@ -5,11 +5,11 @@
 //! collects all pending events, steps its shard through them, and then lets the connections send the results.
 //! One wakeup therefore serves many requests.
 
+mod admission;
 mod disk;
 mod disk_monitor;
 mod frames;
 mod handle;
-mod listing_pool;
 mod main_worker;
 mod peers;
 mod read_queue;

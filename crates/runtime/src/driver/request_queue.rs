@@ -7,43 +7,28 @@
 //! batching delay, so a single request is sent immediately.
 
 use std::cell::RefCell;
-use std::sync::Arc;
 
-use gramme_admission::FairPool;
 use gramme_api::{ClientRequest, Response};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot};
 
-use super::ClientId;
+use super::admission::RequestPermit;
 use crate::metrics::Interface;
 
-/// The maximum number of requests that are queued for one shard. Further senders wait.
-const MAX_QUEUED_REQUESTS: usize = 4_096;
-
 /// The queue of responses for the tasks of one thread. It needs no bound, because each belongs to a request.
-type ResponseQueue = mpsc::UnboundedSender<(oneshot::Sender<Response>, Response)>;
+type ResponseQueue = mpsc::UnboundedSender<(oneshot::Sender<Completion>, Completion)>;
 
 thread_local! {
     /// The index of this thread's worker and the thread's response queue, if this is a worker thread.
     static WORKER: RefCell<Option<(usize, ResponseQueue)>> = const { RefCell::new(None) };
 }
 
-/// The request queue of a worker, and the capacity of its shard.
-pub(super) struct RequestQueue {
-    sender: mpsc::UnboundedSender<QueuedRequest>,
-    /// The permits for the requests to this worker's shard, in whichever worker's queue they are.
-    capacity: Arc<Semaphore>,
-    /// The gets, puts and range queries of HTTP and Redis clients that are in progress in this worker's shard.
-    pub(super) in_progress: Arc<FairPool<ClientId>>,
-}
+/// The request queue of a worker. It needs no bound, because each request has a permit.
+pub(super) type RequestQueue = mpsc::UnboundedSender<QueuedRequest>;
 
-impl RequestQueue {
-    /// Creates the queue of a shard that admits `max_requests` requests at once.
-    pub(super) fn new(max_requests: usize) -> (Self, mpsc::UnboundedReceiver<QueuedRequest>) {
-        let (sender, receiver) = mpsc::unbounded_channel();
-        let capacity = Arc::new(Semaphore::new(MAX_QUEUED_REQUESTS));
-        let in_progress = FairPool::new(max_requests as u64);
-        (Self { sender, capacity, in_progress }, receiver)
-    }
+/// A response on its way to the requesting task. The permit limits these, because their memory is not reserved yet.
+struct Completion {
+    response: Response,
+    _permit: Option<RequestPermit>,
 }
 
 /// A client request on its way to a shard, with its reply channel.
@@ -55,10 +40,9 @@ pub(super) struct QueuedRequest {
 
 /// The channel that returns a response to the requesting task.
 pub(super) struct Reply {
-    to: oneshot::Sender<Response>,
+    to: oneshot::Sender<Completion>,
     via: Option<ResponseQueue>,
-    /// The request's share of the shard's queue capacity, until the shard takes the request.
-    pub(super) permit: Option<OwnedSemaphorePermit>,
+    permit: Option<RequestPermit>,
     /// The interface on which the request arrived, or `None` if the node itself sent it.
     pub(super) interface: Option<Interface>,
 }
@@ -83,14 +67,14 @@ pub(super) async fn send_request(
     queues: &[RequestQueue],
     shard: usize,
     request: ClientRequest,
+    permit: RequestPermit,
     interface: Option<Interface>,
 ) -> Option<Response> {
-    let permit = Some(Arc::clone(&queues[shard].capacity).acquire_owned().await.ok()?);
     let (to, response_rx) = oneshot::channel();
     let (worker, via) = WORKER.with_borrow(Clone::clone).unzip();
-    let reply = Reply { to, via, permit, interface };
-    queues[worker.unwrap_or(shard)].sender.send(QueuedRequest { shard, request, reply }).ok()?;
-    response_rx.await.ok()
+    let reply = Reply { to, via, permit: Some(permit), interface };
+    queues[worker.unwrap_or(shard)].send(QueuedRequest { shard, request, reply }).ok()?;
+    response_rx.await.ok().map(|completion| completion.response)
 }
 
 impl Reply {
@@ -99,7 +83,15 @@ impl Reply {
         self.to.is_closed()
     }
 
+    /// Records that the shard has taken the request.
+    pub(super) fn leave_queue(&mut self) {
+        if matches!(self.permit, Some(RequestPermit::Queued { .. })) {
+            self.permit = None;
+        }
+    }
+
     pub(super) fn send(self, response: Response) {
+        let response = Completion { response, _permit: self.permit };
         match self.via {
             Some(queue) => drop(queue.send((self.to, response))),
             None => deliver((self.to, response)),
@@ -108,7 +100,7 @@ impl Reply {
 }
 
 /// Passes a response to the requesting task, unless that task has exited.
-fn deliver((to, response): (oneshot::Sender<Response>, Response)) {
+fn deliver((to, response): (oneshot::Sender<Completion>, Completion)) {
     drop(to.send(response));
 }
 
@@ -117,18 +109,36 @@ mod tests {
     use std::pin::pin;
 
     use futures_util::FutureExt;
+    use gramme_admission::FairPool;
 
     use super::*;
+    use crate::driver::ClientId;
 
     #[tokio::test]
     async fn request_goes_to_own_worker_and_resolves_when_it_exits() {
         attach_thread(0);
-        let (queues, receivers): (Vec<_>, Vec<_>) = (0..2).map(|_| RequestQueue::new(1)).unzip();
-        let mut pending = pin!(send_request(&queues, 1, ClientRequest::Status, None));
+        let (queues, receivers): (Vec<_>, Vec<_>) =
+            (0..2).map(|_| mpsc::unbounded_channel::<QueuedRequest>()).unzip();
+        let pool = FairPool::new(1);
+        let permit = RequestPermit::Queued { _permit: pool.acquire(ClientId::User("a".into()), 1).await };
+        let mut pending = pin!(send_request(&queues, 1, ClientRequest::Status, permit, None));
         assert!(pending.as_mut().now_or_never().is_none());
         assert_eq!((receivers[0].len(), receivers[1].len()), (1, 0));
-        assert_eq!(queues[1].capacity.available_permits(), MAX_QUEUED_REQUESTS - 1);
+        assert_eq!(pool.used(), 1);
         drop(receivers);
         assert!(pending.await.is_none());
+    }
+
+    #[tokio::test]
+    async fn canceled_request_keeps_permit_until_shard_responds() {
+        let (queue, mut receiver) = mpsc::unbounded_channel::<QueuedRequest>();
+        let pool = FairPool::new(1);
+        let permit = RequestPermit::Page { _permit: pool.acquire(ClientId::User("a".into()), 1).await };
+        assert!(send_request(&[queue], 0, ClientRequest::Status, permit, None).now_or_never().is_none());
+        let mut reply = receiver.recv().await.expect("a request").reply;
+        reply.leave_queue();
+        assert_eq!(pool.used(), 1);
+        reply.send(Response::Accepted);
+        assert_eq!(pool.used(), 0);
     }
 }

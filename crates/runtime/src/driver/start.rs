@@ -19,7 +19,7 @@ use gramme_connections::turns;
 use gramme_object::{DecodeError, Object, limits};
 use gramme_replica::{Replica, StartError};
 use gramme_ring::{NodeId, Partitioner};
-use gramme_step::{Limits, Now, max_requests_per_shard};
+use gramme_step::{Limits, Now};
 use gramme_storage::Options;
 use gramme_transport::raw::{ConnectionEvent, Endpoint, JoinRequest, RuntimePool};
 use gramme_transport::{Credentials, Role};
@@ -31,6 +31,7 @@ use tokio::runtime;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 
+use super::admission::Admission;
 use super::disk::{self, Disk};
 use super::disk_monitor;
 use super::handle::{Handle, RequestQueues, Shared};
@@ -38,7 +39,7 @@ use super::main_worker::{ExitReason, MainWorker, ReopenTimer, UnusedStore, run};
 use super::peers::Peers;
 use super::readers::ReaderPool;
 use super::reconnect::{ConnectionManager, Target};
-use super::request_queue::{self, RequestQueue};
+use super::request_queue;
 use super::ring_file_writer::RingFileWriter;
 use super::stop::STOP_TIMEOUT;
 use super::worker::{ControlEvent, Inbox, Sources, WallClock, Worker, WorkerMessage};
@@ -284,16 +285,18 @@ impl MainWorker {
             Err(StartError::NewerFormat(error)) => return Err(error.into()),
             started => Arc::new(started?),
         };
-        let max_requests = max_requests_per_shard(settings.max_concurrent_requests, replica.shards());
+        let admission =
+            Admission::new(settings.max_concurrent_requests, settings.max_connections, replica.shards());
         let queue = |_| {
             let (message_tx, messages) = mpsc::unbounded_channel();
-            let (request_tx, requests) = RequestQueue::new(max_requests);
+            let (request_tx, requests) = mpsc::unbounded_channel();
             ((message_tx, request_tx), Inbox { messages, requests })
         };
         let (queues, mut inboxes): (Vec<_>, VecDeque<_>) = (0..replica.shards()).map(queue).unzip();
         let (queues, request_queues): (Vec<_>, Vec<_>) = queues.into_iter().unzip();
         let queues = queues.into();
-        let request_queues = RequestQueues { replica: Arc::clone(&replica), workers: request_queues.into() };
+        let request_queues =
+            RequestQueues { replica: Arc::clone(&replica), workers: request_queues, admission };
         let disk = Disk::new(Arc::clone(&store), position, Arc::clone(&shared.commits), blocks_until_synced);
         let (readers, reads) = ReaderPool::start(&store, replica.shards(), blocks_until_synced)?;
         drop(store);

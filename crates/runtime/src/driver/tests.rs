@@ -524,6 +524,27 @@ async fn connections_with_one_certificate_have_one_share_of_read_memory() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn requests_beyond_limit_wait_instead_of_failing() {
+    let directory = bootstrap_cluster();
+    let mut cluster = Cluster::start(directory.path(), 11).await;
+    cluster.kill(3).await;
+    cluster.start_node_with(3, |config| config.max_concurrent_requests = 8);
+    cluster.wait_until_ready().await;
+    // Nodes are ready with a quorum, but a put may be forwarded to any owner.
+    sleep(2 * SECOND).await;
+    let handle = cluster.nodes[&3].handle.clone().with_interface(Interface::Http);
+    let puts = (0..40).map(|number| {
+        let put =
+            ClientPut::new(key_of(&format!("key{number}")), Some(Content::from_body(b"value".as_slice())));
+        handle.request(ClientRequest::Put(Box::new(put)))
+    });
+    for response in futures_util::future::join_all(puts).await {
+        assert!(matches!(response, Some(Response::Put(Ok(_)))), "{response:?}");
+    }
+    cluster.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn history_counts_failed_requests() {
     let directory = bootstrap_cluster();
     let cluster = Cluster::start(directory.path(), 11).await;

@@ -542,7 +542,7 @@ impl ShardIoState {
     fn register(&mut self, request: ClientRequest, mut requester: Requester, started_at: Instant) -> Input {
         if let Requester::Local(reply) = &mut requester {
             // The replica's own limits apply from here on.
-            drop(reply.permit.take());
+            reply.leave_queue();
         }
         self.next_request_id += 1;
         let request_id = ClientRequestId(self.next_request_id);

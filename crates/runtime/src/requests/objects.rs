@@ -1,7 +1,5 @@
 //! Reads, writes and lists objects through a [`Handle`].
 
-use std::time::Duration;
-
 use gramme_api::{
     ClientGet, ClientListKeys, ClientPut, ClientRequest, ClientWatch, GetResult, IndexResult, KeysPage,
     PutResult, RangeResult, Response,
@@ -72,12 +70,6 @@ pub async fn write(handle: &Handle, put: ClientPut) -> Result<PutResult, Request
 ///
 /// If the node is reading too many pages, first waits for up to the request's timeout.
 pub async fn keys_page(handle: &Handle, keys: ClientListKeys) -> Result<KeysPage, RequestError> {
-    let timeout = Duration::from_millis(keys.timeout_ms.into());
-    let permit = tokio::time::timeout(timeout, handle.shared.listing_pool.acquire(&handle.client_id)).await;
-    let Ok(Some(_permit)) = permit else {
-        handle.shared.rejections.record(crate::metrics::Rejection::Listings, &handle.client_id);
-        return Err(RequestError::Get(GetError::Overloaded));
-    };
     match handle.request(ClientRequest::ListKeys(keys)).await {
         Some(Response::ListKeys(result)) => result.map_err(RequestError::Get),
         _ => Err(RequestError::ShuttingDown { is_write: false }),

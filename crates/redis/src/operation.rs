@@ -1,4 +1,4 @@
-//! Combines the steps of a pipeline into gets and puts.
+//! Combines the steps of a batch into operations. [`crate::executor`] defines the terms.
 //!
 //! Steps on the same key keep their order: consecutive writes become one put, and consecutive reads become one get. A
 //! hot counter therefore needs only one put for many increments. Steps arrive in groups, which are never split, so
@@ -64,14 +64,14 @@ impl<'a> StepGroup<'a> {
 }
 
 /// The steps of one get or one put.
-pub(crate) struct KeyBatch<'a> {
+pub(crate) struct KeyOperation<'a> {
     /// The name of the first step's command, for the slow log.
     pub(crate) name: &'static str,
     pub(crate) steps: Vec<&'a mut Step>,
     /// Whether the steps include an atomic group.
     pub(crate) is_atomic: bool,
     is_fence: bool,
-    /// The position in the order of execution. The batches of one round have different keys, and run concurrently.
+    /// The position in the order of execution. The operations of one round have different keys, and run concurrently.
     pub(crate) round: usize,
     /// The duration of the get or put.
     pub(crate) duration: Duration,
@@ -79,22 +79,22 @@ pub(crate) struct KeyBatch<'a> {
     pub(crate) bytes: usize,
 }
 
-impl<'a> KeyBatch<'a> {
+impl<'a> KeyOperation<'a> {
     pub(crate) fn new(group: StepGroup<'a>, round: usize) -> Self {
         let name = group.name;
         let is_fence = group.is_fence;
         let duration = Duration::ZERO;
-        let mut batch =
+        let mut operation =
             Self { name, steps: Vec::new(), is_atomic: false, is_fence, round, duration, bytes: 0 };
-        batch.append(group);
-        batch
+        operation.append(group);
+        operation
     }
 
     pub(crate) fn key(&self) -> &Key {
         &self.steps[0].key
     }
 
-    /// Returns the key if the batch is a fence.
+    /// Returns the key if the operation is a fence.
     fn fence(&self) -> Option<&Key> {
         self.is_fence.then(|| self.key())
     }
@@ -156,7 +156,7 @@ impl<'a> KeyBatch<'a> {
         }
     }
 
-    /// Returns `true` if the batch changed nothing, and some of its commands may succeed by themselves.
+    /// Returns `true` if the operation changed nothing, and some of its commands may succeed by themselves.
     pub(crate) fn should_split(&self, failed: &PutError) -> bool {
         let may_concern_one = match failed {
             PutError::Rejected(
@@ -174,28 +174,28 @@ impl<'a> KeyBatch<'a> {
 
 /// Combines groups, which are in request order, into gets and puts of about `max_bytes` at most. Sorts them by the
 /// round in which they run.
-pub(crate) fn combine(mut groups: Vec<StepGroup<'_>>, max_bytes: usize) -> Vec<KeyBatch<'_>> {
-    // A stage consists of consecutive fences on one key, or of the groups between fences.
-    for stage in groups.chunk_by_mut(|one, next| one.fence() == next.fence()) {
-        stage.sort_by(|one, other| one.key().cmp(other.key()));
+pub(crate) fn combine(mut groups: Vec<StepGroup<'_>>, max_bytes: usize) -> Vec<KeyOperation<'_>> {
+    // Sorting must not move a group across a fence.
+    for unfenced in groups.chunk_by_mut(|one, next| one.fence() == next.fence()) {
+        unfenced.sort_by(|one, other| one.key().cmp(other.key()));
     }
-    let mut batches: Vec<KeyBatch<'_>> = Vec::with_capacity(groups.len());
-    let mut first_round_of_stage = 0;
+    let mut operations: Vec<KeyOperation<'_>> = Vec::with_capacity(groups.len());
+    let mut first_round = 0;
     let mut rounds = 0;
     for group in groups {
-        let previous = batches.last_mut().filter(|last| last.fence() == group.fence());
+        let previous = operations.last_mut().filter(|last| last.fence() == group.fence());
         if previous.is_none() {
-            first_round_of_stage = rounds;
+            first_round = rounds;
         }
         match previous.filter(|last| last.key() == group.key()) {
             Some(last) if last.can_append(&group, max_bytes) => last.append(group),
             last => {
-                let round = last.map_or(first_round_of_stage, |last| last.round + 1);
+                let round = last.map_or(first_round, |last| last.round + 1);
                 rounds = usize::max(rounds, round + 1);
-                batches.push(KeyBatch::new(group, round));
+                operations.push(KeyOperation::new(group, round));
             }
         }
     }
-    batches.sort_by_key(|batch| batch.round);
-    batches
+    operations.sort_by_key(|operation| operation.round);
+    operations
 }

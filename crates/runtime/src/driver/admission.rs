@@ -1,0 +1,290 @@
+//! Decides when a request that is sent through a [`Handle`](super::Handle) may enter its shard.
+//!
+//! A coordinator rejects the requests that exceed its limit, whichever client has caused the load. Requests therefore
+//! wait here first, each for one permit from one [`FairPool`]. The permit travels with the request, so a canceled request
+//! counts for as long as the shard has it. No caller ever holds a permit, so waiting cannot deadlock.
+//!
+//! The data of a waiting request is charged to its connection. A connection has about one waiting request, because
+//! pipelines follow [`Admission::concurrency`].
+//!
+//! Native requests do not wait here. Their client can turn to another owner, and a put must start within a second. Native
+//! reads wait only for their connection (`read_queue.rs`).
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use gramme_admission::{FairPool, Permit};
+use gramme_api::ClientRequest;
+use gramme_step::max_requests_per_shard;
+use tokio::time::Instant;
+
+use super::ClientId;
+use crate::requests::MIN_RUN_TIMEOUT_MS;
+
+/// The maximum number of listing pages that a node reads concurrently. One client can read 16.
+const MAX_CONCURRENT_PAGES: u64 = 21;
+/// The maximum number of watches, administrative requests and internal requests on their way to one shard.
+const MAX_QUEUED_REQUESTS: u64 = 4_096;
+/// The number of requests that may wait in addition to those of the connections, such as the pages of abandoned listings.
+const EXTRA_WAITING_REQUESTS: u64 = 16_384;
+
+/// The permits for the requests of a node.
+pub(super) struct Admission {
+    shards: Vec<ShardPools>,
+    /// A permit covers one page, so a slow client holds none, and a short `SCAN` does not wait for a long `KEYS`.
+    pages: Arc<FairPool<ClientId>>,
+    /// The requests that wait with a deadline. Further ones are rejected at once.
+    waiting: Arc<FairPool<ClientId>>,
+    /// The number of gets, puts and queries of clients that wait or run.
+    load: Arc<AtomicU64>,
+    max_requests: u64,
+}
+
+struct ShardPools {
+    /// The gets, puts and queries of clients.
+    running: Arc<FairPool<ClientId>>,
+    /// The requests that must not wait for those, or that can last for minutes.
+    queued: Arc<FairPool<ClientId>>,
+}
+
+/// The permit of an admitted request.
+pub(super) enum RequestPermit {
+    /// The permit of a client's get, put or query, which ends when the response is received.
+    Running { _permit: Permit<ClientId>, _load: LoadGuard },
+    /// The permit of a listing page, which ends when the response is received.
+    Page { _permit: Permit<ClientId> },
+    /// The permit of any other request, which ends when the shard takes the request.
+    Queued { _permit: Permit<ClientId> },
+}
+
+/// Counts a request in the node's load until it is dropped.
+pub(super) struct LoadGuard(Arc<AtomicU64>);
+
+impl LoadGuard {
+    fn new(load: &Arc<AtomicU64>) -> Self {
+        load.fetch_add(1, Ordering::Relaxed);
+        Self(Arc::clone(load))
+    }
+}
+
+impl Drop for LoadGuard {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+impl Admission {
+    pub(super) fn new(max_requests: usize, max_connections: usize, shards: usize) -> Self {
+        let pools = |_| ShardPools {
+            running: FairPool::new(max_requests_per_shard(max_requests, shards) as u64),
+            queued: FairPool::new(MAX_QUEUED_REQUESTS),
+        };
+        Self {
+            shards: (0..shards).map(pools).collect(),
+            pages: FairPool::new(MAX_CONCURRENT_PAGES),
+            // One client may have all connections, but cannot use a whole pool.
+            waiting: FairPool::new(2 * (max_connections + max_requests) as u64 + EXTRA_WAITING_REQUESTS),
+            load: Arc::default(),
+            max_requests: max_requests as u64,
+        }
+    }
+
+    /// Waits until `request` may enter `shard`. Returns `None` if it is too late, or if too many requests wait.
+    ///
+    /// The wait is deducted from the timeout of a get, put or query, so that a write cannot start after its client has
+    /// given up. `is_internal` is whether the node itself sends the request.
+    pub(super) async fn admit(
+        &self,
+        shard: usize,
+        client: &ClientId,
+        is_internal: bool,
+        request: &mut ClientRequest,
+    ) -> Option<RequestPermit> {
+        let pools = &self.shards[shard];
+        // The waits are boxed to keep the future of every request small.
+        let timeout_ms = match request {
+            ClientRequest::Get(get) if !is_internal => &mut get.options.timeout_ms,
+            ClientRequest::Put(put) if !is_internal => &mut put.options.timeout_ms,
+            ClientRequest::Range(query) if !is_internal => &mut query.options.timeout_ms,
+            ClientRequest::IndexQuery(query) if !is_internal => &mut query.timeout_ms,
+            ClientRequest::ListKeys(page) => {
+                let permit = Box::pin(self.wait(&self.pages, client, page.timeout_ms)).await?;
+                return Some(RequestPermit::Page { _permit: permit });
+            }
+            _ => {
+                let permit = Box::pin(pools.queued.acquire(client.clone(), 1)).await;
+                return Some(RequestPermit::Queued { _permit: permit });
+            }
+        };
+        let load = LoadGuard::new(&self.load);
+        if let Some(permit) = pools.running.try_acquire(client.clone(), 1) {
+            return Some(RequestPermit::Running { _permit: permit, _load: load });
+        }
+        let started_at = Instant::now();
+        let max_wait_ms = *timeout_ms - MIN_RUN_TIMEOUT_MS.min(timeout_ms.div_ceil(2));
+        let permit = Box::pin(self.wait(&pools.running, client, max_wait_ms)).await?;
+        // The task can run long after its permit was granted, as when the process was paused.
+        *timeout_ms -=
+            u32::try_from(started_at.elapsed().as_millis()).ok().filter(|ms| *ms <= max_wait_ms)?;
+        Some(RequestPermit::Running { _permit: permit, _load: load })
+    }
+
+    async fn wait(
+        &self,
+        pool: &Arc<FairPool<ClientId>>,
+        client: &ClientId,
+        max_wait_ms: u32,
+    ) -> Option<Permit<ClientId>> {
+        let _waiting = self.waiting.try_acquire(client.clone(), 1)?;
+        let max_wait = Duration::from_millis(max_wait_ms.into());
+        tokio::time::timeout(max_wait, pool.acquire(client.clone(), 1)).await.ok()
+    }
+
+    /// Returns the number of `wanted` requests that a connection of `client` should send together, which is at least one.
+    ///
+    /// If whole pipelines waited for admission, their deadlines would pass in the queue. Pipelines therefore fill only a
+    /// quarter of the node's limit, and each takes a quarter of what is left of that. Beyond it, only a client that has
+    /// few requests sends several together.
+    pub(super) fn concurrency(&self, client: &ClientId, wanted: usize) -> usize {
+        let load = self.load.load(Ordering::Relaxed);
+        let for_any_client = ((self.max_requests / 4).saturating_sub(load) / 4).max(1);
+        if wanted as u64 <= for_any_client {
+            return wanted;
+        }
+        let running: u64 = self.shards.iter().map(|pools| pools.running.used_by(client)).sum();
+        let for_light_client = (self.max_requests.saturating_sub(load) / 64).saturating_sub(running);
+        wanted.min(for_any_client.max(for_light_client) as usize)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::pin;
+
+    use futures_util::FutureExt;
+    use gramme_api::{ClientListKeys, ClientPut};
+    use gramme_object::Key;
+    use tokio::time::advance;
+
+    use super::*;
+
+    struct AdmittedPut {
+        timeout_ms: u32,
+        _permit: RequestPermit,
+    }
+
+    fn user(name: &str) -> ClientId {
+        ClientId::User(name.into())
+    }
+
+    /// Waits for the admission of a put with a timeout of five seconds.
+    async fn put(admission: &Admission, name: &str) -> Option<AdmittedPut> {
+        let mut put = ClientPut::new(Key::new("default", "b", "k").expect("valid parts"), None);
+        put.options.timeout_ms = 5_000;
+        let mut request = ClientRequest::Put(Box::new(put));
+        let permit = admission.admit(0, &user(name), false, &mut request).await?;
+        let ClientRequest::Put(put) = request else { panic!("a put") };
+        Some(AdmittedPut { timeout_ms: put.options.timeout_ms, _permit: permit })
+    }
+
+    async fn page(admission: &Admission, name: &str) -> Option<RequestPermit> {
+        let page = ClientListKeys {
+            bucket_type: "default".into(),
+            bucket: None,
+            after: None,
+            limit: 1,
+            timeout_ms: 5_000,
+        };
+        admission.admit(0, &user(name), false, &mut ClientRequest::ListKeys(page)).await
+    }
+
+    /// Admits puts until one would have to wait.
+    fn fill(admission: &Admission, name: &str) -> Vec<AdmittedPut> {
+        std::iter::from_fn(|| put(admission, name).now_or_never().flatten()).collect()
+    }
+
+    fn assert_idle(admission: &Admission) {
+        assert_eq!(admission.load.load(Ordering::Relaxed), 0);
+        assert_eq!(admission.waiting.used(), 0);
+        assert_eq!(admission.shards[0].running.used(), 0);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn wait_is_deducted_from_timeout() {
+        let admission = Admission::new(1, 1, 1);
+        let running = fill(&admission, "a");
+        assert_eq!(running[0].timeout_ms, 5_000);
+        let mut waiting = pin!(put(&admission, "a"));
+        assert!(waiting.as_mut().now_or_never().is_none());
+        advance(Duration::from_millis(3_900)).await;
+        assert!(waiting.as_mut().now_or_never().is_none());
+        drop(running);
+        assert_eq!(waiting.await.expect("a permit").timeout_ms, 1_100);
+        assert_idle(&admission);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn late_request_is_rejected_even_if_its_permit_was_granted() {
+        for is_granted in [false, true] {
+            let admission = Admission::new(1, 1, 1);
+            let mut running = fill(&admission, "a");
+            let mut waiting = pin!(put(&admission, "a"));
+            assert!(waiting.as_mut().now_or_never().is_none());
+            if is_granted {
+                running.clear();
+            }
+            advance(Duration::from_millis(4_100)).await;
+            assert!(waiting.now_or_never().expect("the wait has ended").is_none());
+            drop(running);
+            assert_idle(&admission);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn busy_client_delays_neither_other_client_nor_status() {
+        let admission = Admission::new(100, 1, 1);
+        let _running = fill(&admission, "a");
+        let mut waiting = pin!(put(&admission, "a"));
+        assert!(waiting.as_mut().now_or_never().is_none());
+        assert!(put(&admission, "b").now_or_never().flatten().is_some());
+        let client = user("a");
+        let mut status = ClientRequest::Status;
+        assert!(admission.admit(0, &client, false, &mut status).now_or_never().flatten().is_some());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn request_is_rejected_at_once_if_too_many_wait() {
+        let admission = Admission { waiting: FairPool::new(1), ..Admission::new(1, 1, 1) };
+        let running = fill(&admission, "a");
+        let mut waiting = Box::pin(put(&admission, "a"));
+        assert!(waiting.as_mut().now_or_never().is_none());
+        assert!(put(&admission, "a").now_or_never().expect("no wait").is_none());
+        drop(running);
+        drop(waiting);
+        assert_idle(&admission);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn listings_of_one_client_do_not_starve_another() {
+        let admission = Admission::new(1, 1, 1);
+        let mut pages: Vec<_> =
+            std::iter::from_fn(|| page(&admission, "a").now_or_never().flatten()).collect();
+        assert_eq!(pages.len(), 16);
+        let mut waiting = pin!(page(&admission, "a"));
+        assert!(waiting.as_mut().now_or_never().is_none());
+        assert!(page(&admission, "b").now_or_never().flatten().is_some());
+        drop(pages.pop());
+        assert!(waiting.await.is_some());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn pipelines_of_busy_client_send_one_request_at_a_time() {
+        let admission = Admission::new(4_096, 1, 1);
+        assert_eq!(admission.concurrency(&user("a"), 10), 10);
+        assert_eq!(admission.concurrency(&user("a"), 1_000), 256);
+        let _running = fill(&admission, "a");
+        assert_eq!(admission.concurrency(&user("a"), 1_000), 1);
+        assert_eq!(admission.concurrency(&user("b"), 1_000), 16);
+    }
+}
