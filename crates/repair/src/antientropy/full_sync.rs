@@ -27,16 +27,6 @@ use gramme_shard::{OwnerReport, ShardContext, ShardStore};
 use gramme_step::Instant;
 use gramme_wire::peer::{PartitionBallots, PartitionSeenSet, RootsReply};
 
-/// The progress of a full sync, which merges all of a peer's data for one partition into this node.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum SyncProgress {
-    /// The Merkle leaves have not been compared yet.
-    NotStarted,
-    LeavesLeft(usize),
-    /// The full sync of the partition could not merge some of the data.
-    Failed,
-}
-
 /// An in-progress anti-entropy sync that merges all of a peer's data for one partition and then adopts its
 /// record of seen writes.
 #[derive(Debug)]
@@ -56,7 +46,8 @@ pub(super) struct FullSync {
     is_eligible: bool,
     /// The ID of the cluster layout that the peer had stored durably when the full sync started.
     fenced: LayoutId,
-    progress: SyncProgress,
+    /// Whether some of the peer's data could not be merged.
+    has_failed: bool,
 }
 
 /// A completed full sync, after which this node has all the data that the peer had for the partition.
@@ -84,54 +75,31 @@ impl FullSync {
             seen: None,
             is_eligible: true,
             fenced: LayoutId::default(),
-            progress: SyncProgress::NotStarted,
+            has_failed: false,
         };
         Some((partition, sync))
     }
 
-    /// Records, for a full sync of a partition, the peer's seen-set and whether the Merkle roots differ.
-    pub(super) fn on_seen(&mut self, seen: &PartitionSeenSet, reply: &RootsReply, is_differing: bool) {
+    /// Records, for a full sync of a partition, the peer's seen-set.
+    pub(super) fn on_seen(&mut self, seen: &PartitionSeenSet, reply: &RootsReply) {
         self.seen = Some(seen.clone());
         self.is_eligible = !reply.ineligible.contains(&seen.partition);
         self.fenced = reply.fenced;
-        if !is_differing || planted!(MergeSeenUncompared) {
-            self.progress = SyncProgress::LeavesLeft(0);
-        }
-    }
-
-    /// Records the number of differing Merkle leaves that a partition's full sync must compare with the peer.
-    pub(super) fn on_leaves(&mut self, differing: usize) {
-        // Otherwise some leaves would be counted twice, and the sync would finish before others were
-        // compared.
-        debug_assert!(
-            !matches!(self.progress, SyncProgress::LeavesLeft(_)),
-            "a partition's leaves were compared twice"
-        );
-        if self.progress == SyncProgress::NotStarted {
-            self.progress = SyncProgress::LeavesLeft(differing);
-        }
     }
 
     /// Fails a partition's full sync if the peer's disk ID has changed since it sent its seen-set.
     pub(super) fn on_disk_id(&mut self, disk_id: u64) {
         if self.seen.as_ref().is_some_and(|seen| seen.disk_id != disk_id) {
-            self.progress = SyncProgress::Failed;
+            self.fail();
         }
     }
 
-    /// Records that the full sync has compared `count` Merkle leaves with the peer. The full sync fails unless
-    /// `is_complete` confirms that all received objects were merged.
-    pub(super) const fn on_compared(&mut self, count: usize, is_complete: bool) {
-        self.progress = match self.progress {
-            SyncProgress::LeavesLeft(leaves) if is_complete => {
-                SyncProgress::LeavesLeft(leaves.saturating_sub(count))
-            }
-            _ => SyncProgress::Failed,
-        };
+    pub(super) const fn fail(&mut self) {
+        self.has_failed = true;
     }
 
-    pub(super) const fn is_complete(&self) -> bool {
-        matches!(self.progress, SyncProgress::LeavesLeft(0) | SyncProgress::Failed)
+    pub(super) const fn has_failed(&self) -> bool {
+        self.has_failed
     }
 
     /// Finishes a partition's full sync by adopting the peer's record of seen writes, or the previous
@@ -153,9 +121,9 @@ impl FullSync {
             seen,
             is_eligible,
             fenced,
-            progress,
+            has_failed,
         } = self;
-        let seen = seen.filter(|_| progress != SyncProgress::Failed)?;
+        let seen = seen.filter(|_| !has_failed)?;
         let before = previous_seen_sets.remove(&partition).filter(|before| before.disk_id == seen.disk_id);
         if !local.store.owns(partition) || local.store.actor_epoch(partition).1 != local_disk_id {
             return None;

@@ -15,13 +15,14 @@
 //! after all staged writes are written, because a staged write may be about to be acknowledged.
 //!
 //! Recovery and partition transfers use the same exchanges. `order.rs` decides which partitions come first, and keeps
-//! concurrent exchanges from sending the same rows.
+//! concurrent exchanges from sending the same rows. `partitions.rs` records the stage and purpose of each partition.
 
 mod full_sync;
 mod hot_leaves;
 mod lag;
 mod leaf;
 mod order;
+mod partitions;
 mod peer;
 mod recovery;
 mod reports;
@@ -53,8 +54,9 @@ use full_sync::FullSync;
 use hot_leaves::ordinary_leaf_keys;
 use lag::LagTracker;
 use leaf::{LeafComparison, RESPONSE_TIMEOUT_US, compared_key, send_repair};
-use order::Order;
-use peer::{Exchange, PeerSchedule};
+use order::enqueue_differing;
+use partitions::PartitionTable;
+use peer::{DigestKind, Exchange, PeerSchedule, RowRequest};
 use recovery::RecoveryProgress;
 use retirement::ActorRetirement;
 use transfer::{PartitionTransfers, is_new_owner};
@@ -125,7 +127,7 @@ impl AntiEntropy {
     pub fn exchange_progress(&self, peer: NodeId, now: Instant) -> Option<gramme_api::ExchangeProgress> {
         let Exchange { partitions, leaves, keys, started_at, .. } =
             self.peers.get(&peer)?.exchange.as_ref()?;
-        let partitions = partitions.len() as u64;
+        let partitions = partitions.queue().len() as u64;
         let leaves = leaves.iter().map(|range| range.leaves.len() as u64).sum();
         Some(gramme_api::ExchangeProgress {
             partitions,
@@ -279,12 +281,14 @@ impl AntiEntropy {
         let seen_set_partitions = self.full_sync_targets(local, id);
         let Some(peer) = self.peers.get_mut(&id) else { return debug_panic!("the peer is unknown") };
         let full_syncs =
-            seen_set_partitions.iter().filter_map(|partition| FullSync::start(local, *partition)).collect();
-        let mut exchange = Exchange { started_at: local.cx.now.monotonic, full_syncs, ..Exchange::default() };
+            seen_set_partitions.iter().filter_map(|partition| FullSync::start(local, *partition));
+        let partitions = PartitionTable::new(full_syncs);
+        let mut exchange = Exchange { started_at: local.cx.now.monotonic, partitions, ..Exchange::default() };
         let digest = combined_digest(&local.shared_with(id));
         exchange.send_request(
             local.cx,
             id,
+            DigestKind::Roots,
             PeerMessage::Roots(Roots { digest, seen_set_partitions, shard_range: local.cx.shard_range }),
         );
         peer.start(exchange);
@@ -324,7 +328,11 @@ impl AntiEntropy {
         if peer.reports.on_reply(local, from, id, reply) {
             return;
         }
-        let Some(exchange) = peer.on_reply(id) else { return };
+        let Some(exchange) = &mut peer.exchange else { return };
+        if !exchange.take_roots_request(id) {
+            return;
+        }
+        let partitions = &mut exchange.partitions;
         let bytes = DIGEST_ENTRY_BYTES * (1 + reply.roots.len() as u64);
         local.cx.stats.anti_entropy_compared_bytes += bytes;
         let differing = match reply.is_same {
@@ -335,35 +343,28 @@ impl AntiEntropy {
         let mut differing: BTreeSet<PartitionId> = differing.into_iter().collect();
         // The next exchange starts with the partitions that this reply omitted.
         let last = reply.seen.last().map(|seen| seen.partition);
-        let last = last.or_else(|| exchange.full_syncs.last_key_value().map(|(partition, _)| *partition));
+        let last = last.or_else(|| partitions.full_syncs().max());
         // A partition that is synced from a former owner is no longer among the shared partitions.
         let layout = local.cluster.map.layout();
-        differing
-            .extend(exchange.full_syncs.keys().filter(|partition| !layout.is_any_owner(**partition, from)));
+        differing.extend(partitions.full_syncs().filter(|partition| !layout.is_any_owner(*partition, from)));
         for seen in &reply.seen {
             // With an outdated layout, this node could finish its recovery without a sync from a new owner.
             if local.observe_epoch(from, seen.partition, seen.epoch) {
                 continue;
             }
-            let sync = exchange.full_syncs.get_mut(&seen.partition);
-            if let Some(sync) = sync {
-                sync.on_seen(seen, reply, differing.contains(&seen.partition));
-            }
+            partitions.on_seen(seen, reply, differing.contains(&seen.partition));
         }
         let transfers = &self.transfers;
-        let is_compared = |id: &PartitionId| {
-            exchange.full_syncs.contains_key(id) || transfers.is_compared(local, from, *id)
-        };
+        let is_compared =
+            |id: &PartitionId| partitions.has_full_sync(*id) || transfers.is_compared(local, from, *id);
         let compared: Vec<_> = differing.into_iter().filter(is_compared).collect();
-        let Order { partitions, awaited, uncopied, has_skipped } =
-            Order::new(local, from, compared, reply, &self.recovery, transfers);
+        let has_skipped =
+            enqueue_differing(partitions, local, from, compared, reply, &self.recovery, transfers);
+        partitions.end_roots_request();
         // An exchange that ends here never waits for the rate limit, so its debt could starve the others.
-        if !partitions.is_empty() {
+        if !partitions.queue().is_empty() {
             charge(&mut self.token_bucket, local.cx, bytes);
         }
-        exchange.partitions = partitions.into();
-        exchange.awaited = awaited;
-        exchange.uncopied = uncopied;
         if has_skipped {
             exchange.has_unrepaired = true;
             peer.mark_stale(local.cx.now.monotonic);
@@ -383,12 +384,14 @@ impl AntiEntropy {
     ) {
         let Some(peer) = self.peers.get_mut(&from) else { return };
         let is_in_sync = peer.is_in_sync();
-        let (true, Some(exchange)) = (peer.on_reply(id).is_some(), &mut peer.exchange) else { return };
+        let Some(exchange) = &mut peer.exchange else { return };
+        let Some(requested) = exchange.take_leaves_request(id) else { return };
         for PartitionLeaves { partition, disk_id, leaves: theirs } in &reply.leaves {
-            let mut sync = exchange.full_syncs.get_mut(partition);
-            if let Some(sync) = &mut sync {
-                sync.on_disk_id(*disk_id);
+            // Leaves that were counted twice would end a full sync before the other leaves are compared.
+            if !exchange.partitions.is_requested(*partition) {
+                continue;
             }
+            exchange.partitions.on_disk_id(*partition, *disk_id);
             if !local.store.owns(*partition) {
                 continue;
             }
@@ -404,15 +407,13 @@ impl AntiEntropy {
                 *partition,
                 leaves,
                 ordinary_leaf_keys(&ours, bits),
-                is_in_sync && sync.is_none(),
+                is_in_sync && !exchange.partitions.has_full_sync(*partition),
                 local.cx.now.monotonic,
             ) else {
-                exchange.partitions.push_front(*partition);
+                exchange.partitions.requeue(*partition);
                 continue;
             };
-            if let Some(sync) = &mut sync {
-                sync.on_leaves(leaves.len());
-            }
+            exchange.partitions.on_leaves(*partition, leaves.len());
             for (leaf, ours, theirs) in leaves {
                 let is_recorded = exchange.digests.len() < MAX_RECORDED_DIGESTS;
                 if is_recorded {
@@ -422,6 +423,7 @@ impl AntiEntropy {
                 exchange.push_leaf(*partition, leaf, is_recorded && previous == Some(&(ours, theirs)));
             }
         }
+        exchange.partitions.end_leaves_request(&requested);
         self.finish_full_syncs(local, from);
         self.drive(local);
     }
@@ -432,14 +434,14 @@ impl AntiEntropy {
         self.token_bucket.refill(local.cx.now.monotonic.0);
         let running = self.peers.iter().filter(|(_, peer)| peer.exchange.is_some());
         for id in running.map(|(id, _)| *id).collect::<Vec<_>>() {
-            let active = self.active_partitions_except(local.cluster, id);
+            self.start_requests(local, id);
             let Some(peer) = self.peers.get_mut(&id) else { continue };
-            let Some(exchange) = &mut peer.exchange else { continue };
-            exchange.start_pages(local, id, &self.token_bucket);
-            if exchange.needs_leaves() && self.token_bucket.has_tokens() {
-                exchange.request_leaves(local, id, &active);
-            }
+            let Some(exchange) = &peer.exchange else { continue };
             if exchange.is_complete() {
+                debug_assert!(
+                    exchange.partitions.is_finished(),
+                    "an unfinished partition has no pending work"
+                );
                 local.cx.stats.anti_entropy_exchanges += 1;
                 if !exchange.is_partial && !exchange.has_unrepaired {
                     self.lag.record_sync(id, exchange.started_at);
@@ -450,13 +452,23 @@ impl AntiEntropy {
         self.set_timer(local.cx);
     }
 
-    /// Returns the partitions that other exchanges are comparing, if the exchange with `peer` has to avoid them. An
-    /// exchange with a degraded peer holds back no other.
-    fn active_partitions_except(&self, cluster: &ClusterState, peer: NodeId) -> BTreeSet<PartitionId> {
-        let own = self.peers.get(&peer).and_then(|peer| peer.exchange.as_ref());
-        if own.is_none_or(|own| own.awaited.is_empty() || own.partitions.is_empty()) {
-            return BTreeSet::new();
+    /// Starts the next pages of the exchange with `peer`, and requests more Merkle leaves if none are queued.
+    fn start_requests(&mut self, local: &mut ShardContext<'_>, peer: NodeId) {
+        let Some(exchange) = self.peers.get_mut(&peer).and_then(|peer| peer.exchange.as_mut()) else {
+            return;
+        };
+        exchange.start_pages(local, peer, &self.token_bucket);
+        if exchange.needs_leaves() && self.token_bucket.has_tokens() {
+            let active = self.active_partitions_except(local.cluster, peer);
+            if let Some(exchange) = self.exchange_with(peer) {
+                exchange.request_leaves(local, peer, &active);
+            }
         }
+    }
+
+    /// Returns the awaited partitions that the exchanges with other peers are comparing. An exchange with a degraded peer
+    /// holds back no other.
+    fn active_partitions_except(&self, cluster: &ClusterState, peer: NodeId) -> BTreeSet<PartitionId> {
         let others = self.peers.iter().filter(|(id, _)| **id != peer && !cluster.peers.is_degraded(**id));
         others
             .filter_map(|(_, other)| other.exchange.as_ref())
@@ -494,7 +506,7 @@ impl AntiEntropy {
         number: u64,
         result: Result<ScanPage, LoadFailed>,
     ) {
-        let Some(Exchange { comparisons, requests, .. }) = self.exchange_with(peer) else { return };
+        let Some(Exchange { comparisons, row_requests, .. }) = self.exchange_with(peer) else { return };
         let Some(comparison) = comparisons.get_mut(&number) else { return };
         let Ok(page) = result else { return self.skip(local, peer, number) };
         let ScanBound { hash: last, key: last_key } = through(&page, comparison.last);
@@ -503,7 +515,7 @@ impl AntiEntropy {
         comparison.rows = page.rows;
         let keys = comparison.rows.iter().filter_map(compared_key).collect();
         let id = local.cx.next_request_id();
-        requests.insert(id, (number, None));
+        row_requests.insert(id, RowRequest::Compare { number });
         let range = CompareRange {
             header: request_header(local.cluster, comparison.range.partition),
             first: comparison.next,
@@ -527,17 +539,15 @@ impl AntiEntropy {
         reply: &CompareRangeReply,
     ) {
         let exchange = self.exchange_with(from).filter(|exchange| exchange.is_pending(id));
-        let Some(Exchange { comparisons, requests, full_syncs, .. }) = exchange else {
+        let Some(Exchange { comparisons, row_requests, partitions, .. }) = exchange else {
             return self.on_late_page(local, reply);
         };
-        let Some((number, None)) = requests.remove(&id) else { return };
+        let Some(RowRequest::Compare { number }) = row_requests.remove(&id) else { return };
         let Some(comparison) = comparisons.get_mut(&number) else {
             return debug_panic!("a request has outlived its comparison");
         };
         local.observe_epoch(from, comparison.range.partition, reply.header.epoch);
-        if let Some(sync) = full_syncs.get_mut(&comparison.range.partition) {
-            sync.on_disk_id(reply.header.disk_id);
-        }
+        partitions.on_disk_id(comparison.range.partition, reply.header.disk_id);
         if reply.header.status == ReplicaStatus::DiskError {
             let partition = comparison.range.partition;
             self.transfers.record_read_error(local.cx.now.monotonic, from, partition);
@@ -552,7 +562,7 @@ impl AntiEntropy {
         comparison.on_reply(reply);
         for (hashed_key, stored) in comparison.take_requested(local, reply) {
             let id = send_repair(local, from, &hashed_key, stored);
-            requests.insert(id, (number, Some(hashed_key)));
+            row_requests.insert(id, RowRequest::Repair { number, hashed_key });
         }
         let bytes = std::mem::take(&mut comparison.bytes);
         comparison.deadline = Some(local.cx.now.monotonic + RESPONSE_TIMEOUT_US);
@@ -583,8 +593,8 @@ impl AntiEntropy {
         id: RequestId,
         reply: &WriteReply,
     ) -> bool {
-        let Some(Exchange { comparisons, requests, .. }) = self.exchange_with(from) else { return false };
-        let Some((number, Some(hashed_key))) = requests.remove(&id) else { return false };
+        let Some(Exchange { comparisons, row_requests, .. }) = self.exchange_with(from) else { return false };
+        let Some(RowRequest::Repair { number, hashed_key }) = row_requests.remove(&id) else { return false };
         let Some(comparison) = comparisons.get_mut(&number) else {
             debug_panic!("a request has outlived its comparison");
             return true;
@@ -682,10 +692,7 @@ impl AntiEntropy {
             exchange.keys += keys;
             local.cx.stats.anti_entropy_keys_repaired += keys;
         }
-        let sync = exchange.full_syncs.get_mut(&range.partition);
-        if let Some(sync) = sync {
-            sync.on_compared(range.leaves.len(), is_complete);
-        }
+        exchange.partitions.on_compared(range.partition, range.leaves.len(), is_complete);
         self.finish_full_syncs(local, peer);
         self.drive(local);
     }

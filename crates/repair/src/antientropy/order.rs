@@ -15,58 +15,52 @@ use gramme_ring::{NodeId, PartitionId};
 use gramme_shard::ShardContext;
 use gramme_wire::peer::RootsReply;
 
+use super::partitions::{PartitionTable, Purpose};
 use super::recovery::RecoveryProgress;
 use super::transfer::PartitionTransfers;
 
-/// The partitions that an exchange compares.
-pub(super) struct Order {
-    pub(super) partitions: Vec<PartitionId>,
-    pub(super) awaited: BTreeSet<PartitionId>,
-    /// The peer's number of keys in each awaited partition that must be copied.
-    pub(super) uncopied: BTreeMap<PartitionId, u64>,
-    /// Whether a partition was left out, because the peer is recovering it and fetches the rows itself.
-    pub(super) has_skipped: bool,
-}
+/// Queues the `differing` partitions in order, given the Merkle roots in the peer's `reply`.
+///
+/// Returns `true` if a partition was left out, because the peer is recovering it and fetches the rows itself.
+pub(super) fn enqueue_differing(
+    partitions: &mut PartitionTable,
+    local: &mut ShardContext<'_>,
+    peer: NodeId,
+    differing: Vec<PartitionId>,
+    reply: &RootsReply,
+    recovery: &RecoveryProgress,
+    transfers: &PartitionTransfers,
+) -> bool {
+    let recovering = local.store.recovering_partitions().filter(|id| recovery.lacks_sync(local, *id, peer));
+    let pending: BTreeSet<_> = recovering.chain(transfers.pending_from(local, peer)).collect();
+    let (mut awaited, mut others): (Vec<_>, Vec<_>) =
+        differing.into_iter().partition(|id| pending.contains(id));
 
-impl Order {
-    /// Orders the `differing` partitions, given the Merkle roots in the peer's `reply`.
-    pub(super) fn new(
-        local: &mut ShardContext<'_>,
-        peer: NodeId,
-        differing: Vec<PartitionId>,
-        reply: &RootsReply,
-        recovery: &RecoveryProgress,
-        transfers: &PartitionTransfers,
-    ) -> Self {
-        let recovering =
-            local.store.recovering_partitions().filter(|id| recovery.lacks_sync(local, *id, peer));
-        let pending: BTreeSet<_> = recovering.chain(transfers.pending_from(local, peer)).collect();
-        let (mut partitions, mut others): (Vec<_>, Vec<_>) =
-            differing.into_iter().partition(|id| pending.contains(id));
-        let awaited = partitions.iter().copied().collect();
-
-        let key_counts: BTreeMap<_, _> = reply.roots.iter().map(|(id, root)| (*id, root.count)).collect();
-        let theirs = |id: PartitionId| key_counts.get(&id).copied().unwrap_or(0);
-        let uncopied: BTreeMap<_, _> = partitions
-            .iter()
-            .map(|&id| (id, theirs(id)))
-            .filter(|&(id, keys)| !is_almost_complete(local, id, keys))
-            .collect();
-        partitions.sort_by_cached_key(|&id| {
-            let is_usable =
-                |node: &NodeId| local.cluster.peers.is_eligible_for(*node, id, local.cx.now.monotonic);
-            let replicas = local.cluster.map.read_owners(id).filter(is_usable).count();
-            (replicas, uncopied.contains_key(&id), id)
-        });
-
-        let ineligible: BTreeSet<_> = reply.ineligible.iter().collect();
-        let count = others.len();
-        others.retain(|id| !ineligible.contains(id) || theirs(*id) >= local.store.key_count(*id));
-        let has_skipped = others.len() < count;
-        others.sort_by_cached_key(|_| local.cx.random());
-        partitions.append(&mut others);
-        Self { partitions, awaited, uncopied, has_skipped }
+    let key_counts: BTreeMap<_, _> = reply.roots.iter().map(|(id, root)| (*id, root.count)).collect();
+    let theirs = |id: PartitionId| key_counts.get(&id).copied().unwrap_or(0);
+    let purpose = |id: PartitionId| match is_almost_complete(local, id, theirs(id)) {
+        true => Purpose::CatchUp,
+        false => Purpose::Copy { peer_keys: theirs(id) },
+    };
+    awaited.sort_by_cached_key(|&id| {
+        let is_usable =
+            |node: &NodeId| local.cluster.peers.is_eligible_for(*node, id, local.cx.now.monotonic);
+        let replicas = local.cluster.map.read_owners(id).filter(is_usable).count();
+        (replicas, matches!(purpose(id), Purpose::Copy { .. }), id)
+    });
+    for id in awaited {
+        partitions.enqueue(id, purpose(id));
     }
+
+    let ineligible: BTreeSet<_> = reply.ineligible.iter().collect();
+    let count = others.len();
+    others.retain(|id| !ineligible.contains(id) || theirs(*id) >= local.store.key_count(*id));
+    let has_skipped = others.len() < count;
+    others.sort_by_cached_key(|_| local.cx.random());
+    for id in others {
+        partitions.enqueue(id, Purpose::Routine);
+    }
+    has_skipped
 }
 
 /// Returns `true` if the local replica of `partition` has at least half as many keys as the peer's.

@@ -14,10 +14,11 @@ use gramme_step::{Instant, RequestId, StepContext};
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{Leaves, PartitionSeenSet, RangeDigest};
 
-use super::full_sync::{CompletedSync, FullSync};
+use super::full_sync::CompletedSync;
 use super::hot_leaves::HotLeaves;
 use super::leaf::{LeafComparison, LeafRange, RESPONSE_TIMEOUT_US};
 use super::order::is_almost_complete;
+use super::partitions::{PartitionTable, Purpose};
 use super::reports::ReportPoll;
 
 /// The interval until the next anti-entropy exchange after one that repaired something, in microseconds.
@@ -67,32 +68,43 @@ pub(super) struct PeerSchedule {
     pub(super) reports: ReportPoll,
 }
 
+/// An in-flight request for Merkle digests. An exchange has at most one.
+#[derive(Debug)]
+pub(super) struct DigestRequest {
+    id: RequestId,
+    deadline: Instant,
+    kind: DigestKind,
+}
+
+#[derive(Debug)]
+pub(super) enum DigestKind {
+    Roots,
+    Leaves(Vec<PartitionId>),
+}
+
+/// An in-flight request of the leaf comparison with the ID `number`.
+#[derive(Debug)]
+pub(super) enum RowRequest {
+    /// The keys of one page, for the peer to compare.
+    Compare { number: u64 },
+    /// A row that the peer lacks.
+    Repair { number: u64, hashed_key: HashedKey },
+}
+
 /// An anti-entropy exchange that this node initiated.
 #[derive(Debug, Default)]
 pub(super) struct Exchange {
     pub(super) started_at: Instant,
     /// The time that is added to each timeout, because earlier pages have timed out, in microseconds.
     pub(super) extension_us: u64,
-    /// The partitions that differ from the peer's in this anti-entropy exchange and whose Merkle leaves have
-    /// not been compared yet.
-    pub(super) partitions: VecDeque<PartitionId>,
-    /// The differing partitions whose recovery or transfer is waiting for this peer's data. They come first.
-    pub(super) awaited: BTreeSet<PartitionId>,
-    /// The peer's number of keys in each awaited partition that had to be copied when the exchange started.
-    pub(super) uncopied: BTreeMap<PartitionId, u64>,
-    /// The partitions in the latest request for Merkle leaves.
-    pub(super) requested: Vec<PartitionId>,
+    pub(super) partitions: PartitionTable,
     /// The Merkle leaves that differ from the peer's in this anti-entropy exchange and whose keys have not
     /// been compared yet.
     pub(super) leaves: VecDeque<LeafRange>,
-    /// The in-flight request for Merkle roots or leaves, and its deadline.
-    pub(super) pending_request: Option<(RequestId, Instant)>,
+    pub(super) digest_request: Option<DigestRequest>,
     /// The in-progress leaf comparisons, by ID.
     pub(super) comparisons: BTreeMap<u64, LeafComparison>,
-    /// The Merkle leaf comparison that each in-flight anti-entropy request belongs to and, for a repair, the
-    /// key being sent.
-    pub(super) requests: BTreeMap<RequestId, (u64, Option<HashedKey>)>,
-    pub(super) full_syncs: BTreeMap<PartitionId, FullSync>,
+    pub(super) row_requests: BTreeMap<RequestId, RowRequest>,
     pub(super) digests: LeafDigests,
     /// The number of keys that this anti-entropy exchange has repaired.
     pub(super) keys: u64,
@@ -209,7 +221,7 @@ impl PeerSchedule {
     /// A narrow link may need longer for the pages than their timeout, and then no exchange would
     /// complete. The next exchange therefore has one page in flight, and waits twice as long for it.
     pub(super) fn time_out(&mut self, cx: &mut StepContext, store: &mut ShardStore) {
-        if self.exchange.as_ref().is_some_and(|exchange| !exchange.requests.is_empty()) {
+        if self.exchange.as_ref().is_some_and(|exchange| !exchange.row_requests.is_empty()) {
             self.extension_us = MAX_EXTENSION_US.min(2 * self.extension_us + RESPONSE_TIMEOUT_US);
         }
         self.fail(cx, store);
@@ -233,18 +245,9 @@ impl PeerSchedule {
     /// partition syncs.
     pub(super) fn stop(&mut self, store: &mut ShardStore) -> Option<Exchange> {
         let mut exchange = self.exchange.take()?;
-        for partition in exchange.full_syncs.keys() {
-            store.unwatch(*partition);
-        }
+        exchange.partitions.cancel_full_syncs(store, |_, _| true);
         self.previous_digests = std::mem::take(&mut exchange.digests);
         Some(exchange)
-    }
-
-    /// Returns the current anti-entropy exchange if `id` matches its pending request for Merkle roots or
-    /// leaves, and clears that request.
-    pub(super) fn on_reply(&mut self, id: RequestId) -> Option<&mut Exchange> {
-        let exchange = self.exchange.as_mut()?;
-        exchange.pending_request.take_if(|(pending, _)| *pending == id).map(|_| exchange)
     }
 
     /// Finishes the completed full partition syncs from a peer, adopting its seen-sets where possible.
@@ -258,7 +261,7 @@ impl PeerSchedule {
             return Vec::new();
         };
         let mut completed = Vec::new();
-        for (partition, sync) in exchange.full_syncs.extract_if(.., |_, sync| sync.is_complete()) {
+        for (partition, sync) in exchange.partitions.take_ended_syncs() {
             completed.extend(sync.finish(local, peer, partition, &mut self.previous_seen_sets));
             local.store.unwatch(partition);
             self.reports.incomplete.remove(&partition);
@@ -270,9 +273,8 @@ impl PeerSchedule {
     pub(super) fn cancel_full_syncs(&mut self, store: &mut ShardStore) {
         self.previous_seen_sets.clear();
         self.reports = ReportPoll::default();
-        let full_syncs = self.exchange.as_mut().map(|exchange| std::mem::take(&mut exchange.full_syncs));
-        for partition in full_syncs.iter().flat_map(BTreeMap::keys) {
-            store.unwatch(*partition);
+        if let Some(exchange) = &mut self.exchange {
+            exchange.partitions.cancel_full_syncs(store, |_, _| true);
         }
     }
 
@@ -282,13 +284,7 @@ impl PeerSchedule {
         self.reports = ReportPoll::default();
         let Some(exchange) = &mut self.exchange else { return };
         // If the partition were dropped and created again first, `unwatch` would end the recording of a later sync.
-        exchange.full_syncs.retain(|partition, _| {
-            let is_owned = store.owns(*partition);
-            if !is_owned {
-                store.unwatch(*partition);
-            }
-            is_owned
-        });
+        exchange.partitions.cancel_full_syncs(store, |store, partition| !store.owns(partition));
     }
 
     /// Returns the time of the next scheduled anti-entropy work or timeout for this peer.
@@ -305,14 +301,14 @@ impl PeerSchedule {
 impl Exchange {
     /// Returns the earliest deadline among the exchange's in-flight requests.
     pub(super) fn deadline(&self) -> Option<Instant> {
-        let pending = self.pending_request.iter().map(|(_, deadline)| *deadline);
+        let pending = self.digest_request.iter().map(|request| request.deadline);
         let pages = self.comparisons.values().filter_map(|comparison| comparison.deadline);
         pending.chain(pages).min().map(|deadline| deadline + self.extension_us)
     }
 
     /// Returns `true` if the next step is to request the Merkle leaves of more partitions.
     pub(super) fn needs_leaves(&self) -> bool {
-        self.pending_request.is_none() && self.leaves.is_empty() && !self.partitions.is_empty()
+        self.digest_request.is_none() && self.leaves.is_empty() && !self.partitions.queue().is_empty()
     }
 
     /// Returns the size of a full reply for each page in progress.
@@ -355,11 +351,16 @@ impl Exchange {
 
     /// Returns the awaited partitions whose rows the exchange is comparing or is about to compare.
     pub(super) fn active_partitions(&self) -> impl Iterator<Item = PartitionId> {
-        let requested = self.requested.iter().copied().filter(|_| self.pending_request.is_some());
+        let requested: &[PartitionId] = match self.digest_request.as_ref().map(|request| &request.kind) {
+            Some(DigestKind::Leaves(partitions)) => partitions,
+            Some(DigestKind::Roots) | None => &[],
+        };
         let ranges = self.leaves.iter().chain(self.comparisons.values().map(|comparison| &comparison.range));
         requested
+            .iter()
+            .copied()
             .chain(ranges.map(|range| range.partition))
-            .filter(|partition| self.awaited.contains(partition))
+            .filter(|partition| self.partitions.purpose(*partition).is_awaited())
     }
 
     /// Requests the Merkle leaves of the next partitions. Leaves an awaited partition to the next exchange if it is in
@@ -374,25 +375,32 @@ impl Exchange {
         peer: NodeId,
         active: &BTreeSet<PartitionId>,
     ) {
-        self.requested.clear();
-        while self.requested.len() < MAX_PARTITIONS_PER_REQUEST
-            && let Some(partition) = self.partitions.pop_front()
+        let mut requested = Vec::new();
+        while requested.len() < MAX_PARTITIONS_PER_REQUEST
+            && let Some(&partition) = self.partitions.queue().front()
         {
-            let is_awaited = self.awaited.contains(&partition);
-            let was_copied =
-                self.uncopied.get(&partition).is_some_and(|keys| is_almost_complete(local, partition, *keys));
-            if is_awaited && self.received_bytes >= MAX_RECEIVED_BYTES {
+            let purpose = self.partitions.purpose(partition);
+            let is_redundant = match purpose {
+                Purpose::Routine => false,
+                Purpose::CatchUp => active.contains(&partition),
+                Purpose::Copy { peer_keys } => {
+                    active.contains(&partition) || is_almost_complete(local, partition, peer_keys)
+                }
+            };
+            if purpose.is_awaited() && self.received_bytes >= MAX_RECEIVED_BYTES {
                 self.is_partial = true;
-                self.partitions.clear();
-            } else if was_copied || is_awaited && active.contains(&partition) {
+                self.partitions.skip_queued();
+            } else if is_redundant {
                 self.is_partial = true;
+                self.partitions.skip_next();
             } else {
-                self.requested.push(partition);
+                self.partitions.request_next();
+                requested.push(partition);
             }
         }
-        if !self.requested.is_empty() {
-            let message = PeerMessage::Leaves(Leaves { partitions: self.requested.clone() });
-            self.send_request(local.cx, peer, message);
+        if !requested.is_empty() {
+            let message = PeerMessage::Leaves(Leaves { partitions: requested.clone() });
+            self.send_request(local.cx, peer, DigestKind::Leaves(requested), message);
         }
     }
 
@@ -410,19 +418,44 @@ impl Exchange {
     }
 
     /// Sends a request for Merkle roots or leaves, and records it as pending.
-    pub(super) fn send_request(&mut self, cx: &mut StepContext, peer: NodeId, message: PeerMessage) {
+    pub(super) fn send_request(
+        &mut self,
+        cx: &mut StepContext,
+        peer: NodeId,
+        kind: DigestKind,
+        message: PeerMessage,
+    ) {
+        debug_assert!(self.digest_request.is_none(), "a request for digests is already in flight");
         let id = cx.next_request_id();
-        self.pending_request = Some((id, cx.now.monotonic + RESPONSE_TIMEOUT_US));
+        self.digest_request =
+            Some(DigestRequest { id, deadline: cx.now.monotonic + RESPONSE_TIMEOUT_US, kind });
         cx.send(peer, id, RESPONSE_TIMEOUT_US, message);
+    }
+
+    /// Ends the request `id` for Merkle roots. Returns `false` if no such request is in flight.
+    pub(super) fn take_roots_request(&mut self, id: RequestId) -> bool {
+        self.digest_request
+            .take_if(|request| request.id == id && matches!(request.kind, DigestKind::Roots))
+            .is_some()
+    }
+
+    /// Ends the request `id` for Merkle leaves if it is in flight, and returns its partitions.
+    pub(super) fn take_leaves_request(&mut self, id: RequestId) -> Option<Vec<PartitionId>> {
+        let request = self.digest_request.as_mut().filter(|request| request.id == id)?;
+        let DigestKind::Leaves(partitions) = &mut request.kind else { return None };
+        let partitions = std::mem::take(partitions);
+        self.digest_request = None;
+        Some(partitions)
     }
 
     /// Returns `true` if `id` is an in-flight request of this exchange.
     pub(super) fn is_pending(&self, id: RequestId) -> bool {
-        self.pending_request.is_some_and(|(pending, _)| pending == id) || self.requests.contains_key(&id)
+        self.digest_request.as_ref().is_some_and(|request| request.id == id)
+            || self.row_requests.contains_key(&id)
     }
 
     pub(super) fn is_complete(&self) -> bool {
-        let is_idle = self.pending_request.is_none() && self.comparisons.is_empty();
-        is_idle && self.partitions.is_empty() && self.leaves.is_empty()
+        let is_idle = self.digest_request.is_none() && self.comparisons.is_empty();
+        is_idle && self.partitions.queue().is_empty() && self.leaves.is_empty()
     }
 }
