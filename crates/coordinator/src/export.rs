@@ -13,7 +13,7 @@
 //! The leaves of the owners' Merkle trees can be requested first. Leaves that have not changed since the last
 //! backup need not be read.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use gramme_api::{ExportPage, ExportSources, LeafDigests, Response, ScanBound};
@@ -28,6 +28,7 @@ use gramme_wire::PeerMessage;
 use gramme_wire::peer::{CompareRange, CompareRangeReply, Leaves, LeavesReply, RangeDigest};
 
 use crate::Coordinator;
+use crate::round::Round;
 use crate::table::Request;
 
 /// The maximum number of concurrent export requests.
@@ -82,17 +83,14 @@ impl Coordinator {
             partition,
             kind,
             sources,
-            waiting: owners.iter().copied().collect(),
-            parts: BTreeMap::new(),
-            failed: Vec::new(),
-            throttled_response: None,
+            stage: Stage::Collecting(Round::new(&owners)),
         };
         let id = self.exports.insert(local.cx, deadline, self.memory.acquire(0), export).id();
         for owner in owners {
             if owner == local.cx.local_id() || local.cluster.peers.state(owner) == MemberState::Alive {
                 send_request(local, owner, id, request.clone());
             } else {
-                self.on_export_failure(local, id, owner, ReplicaError::Down);
+                self.on_export_outcome(local, id, owner, Err(ReplicaError::Down));
             }
         }
     }
@@ -109,17 +107,15 @@ impl Coordinator {
         // A force-removed node can never verify that its data is complete.
         let is_accepted =
             !reply.is_corrupt || export.sources == ExportSources::Partial && from == local.cx.local_id();
-        match to_replica_error(reply.header.status) {
-            Some(reason) => self.on_export_failure(local, id, from, reason),
-            None if !is_accepted => self.on_export_failure(local, id, from, ReplicaError::Recovering),
-            None => {
-                let part = ExportPart::Rows {
-                    objects: std::mem::take(&mut reply.objects),
-                    through: ScanBound { hash: reply.through, key: reply.last_key.take() },
-                };
-                self.on_part(local, id, from, part);
-            }
-        }
+        let outcome = match to_replica_error(reply.header.status) {
+            Some(reason) => Err(reason),
+            None if !is_accepted => Err(ReplicaError::Recovering),
+            None => Ok(ExportPart::Rows {
+                objects: std::mem::take(&mut reply.objects),
+                through: ScanBound { hash: reply.through, key: reply.last_key.take() },
+            }),
+        };
+        self.on_export_outcome(local, id, from, outcome);
         true
     }
 
@@ -142,39 +138,31 @@ impl Coordinator {
             }
             false => local.cluster.peers.is_eligible_for(from, export.partition, local.cx.now.monotonic),
         };
-        match found.filter(|_| is_eligible) {
-            Some(found) => self.on_part(local, id, from, ExportPart::Leaves(found.leaves.clone())),
-            None => self.on_export_failure(local, id, from, ReplicaError::NotOwner),
-        }
+        let part = found.filter(|_| is_eligible).map(|found| ExportPart::Leaves(found.leaves.clone()));
+        self.on_export_outcome(local, id, from, part.ok_or(ReplicaError::NotOwner));
         true
     }
 
-    fn on_part(&mut self, local: &mut ShardContext<'_>, id: RequestId, from: NodeId, part: ExportPart) {
-        let Some(export) = self.exports.get_mut(id) else { return debug_panic!("the export has ended") };
-        if export.waiting.remove(&from) {
-            export.parts.insert(from, part);
-        }
-        self.complete_export(local, id);
-    }
-
-    pub(crate) fn on_export_failure(
+    /// Records an owner's reply or failure, and ends the round if that decides it.
+    pub(crate) fn on_export_outcome(
         &mut self,
         local: &mut ShardContext<'_>,
         id: RequestId,
         node: NodeId,
-        reason: ReplicaError,
+        outcome: Result<ExportPart, ReplicaError>,
     ) {
-        let Some(export) = self.exports.get_mut(id) else { return };
-        if export.waiting.remove(&node) {
-            export.failed.push((node, reason));
+        if let Some(export) = self.exports.get_mut(id)
+            && let Stage::Collecting(round) = &mut export.stage
+        {
+            round.record(node, outcome);
+            self.complete_export(local, id);
         }
-        self.complete_export(local, id);
     }
 
     /// Aborts the exports of partitions that a new layout has split.
     pub(crate) fn on_export_layout(&mut self, local: &mut ShardContext<'_>) {
         let is_obsolete = |export: &PendingExport| {
-            !local.cluster.map.contains(export.partition) && export.throttled_response.is_none()
+            !local.cluster.map.contains(export.partition) && matches!(export.stage, Stage::Collecting(_))
         };
         for id in self.exports.ids_where(is_obsolete) {
             let Some(export) = self.exports.remove(local.cx, id) else { continue };
@@ -186,26 +174,38 @@ impl Coordinator {
     /// responded.
     pub fn on_export_timer(&mut self, local: &mut ShardContext<'_>, id: RequestId) {
         let Some(export) = self.exports.get_mut(id) else { return debug_panic!("the export has ended") };
-        if let Some(response) = export.throttled_response.take() {
-            let request_id = export.request_id;
-            self.exports.remove(local.cx, id);
-            return local.cx.reply(request_id, response);
+        if let Stage::Collecting(round) = &mut export.stage {
+            round.time_out();
+            self.complete_export(local, id);
+        } else if let Some(PendingExport { request_id, stage: Stage::Throttled(response), .. }) =
+            self.exports.remove(local.cx, id).map(|export| export.state)
+        {
+            local.cx.reply(request_id, *response);
         }
-        export.give_up_waiting();
-        self.complete_export(local, id);
     }
 
     /// Responds to an export once its sources have responded or failed, throttled to the background rate
     /// limit.
     pub(crate) fn complete_export(&mut self, local: &mut ShardContext<'_>, id: RequestId) {
         let Some(export) = self.exports.get_mut(id) else { return debug_panic!("the export has ended") };
-        if export.throttled_response.is_some() || export.must_wait(local) {
+        let PendingExport { partition, kind, sources, .. } = export.state;
+        let Stage::Collecting(round) = &mut export.stage else { return };
+        let quorum = local.cluster.map.quorum(partition);
+        if round.must_wait(local, sources, quorum) {
             return;
         }
-        export.give_up_waiting();
+        round.time_out();
         // The owners read concurrently, so only the largest part is charged.
-        let bytes = export.parts.values().map(ExportPart::bytes).max().unwrap_or_default();
-        let response = export.response(local);
+        let bytes = round.replies().values().map(ExportPart::bytes).max().unwrap_or_default();
+        let response = match (round.missing_owners(sources, quorum), kind) {
+            (Err(not_met), _) => error_response(kind, GetError::Unavailable(not_met)),
+            (Ok(missing), ExportKind::Leaves) => {
+                Response::Leaves(Ok(LeafDigests { leaves: round.agreed_leaves(), missing }))
+            }
+            (Ok(missing), ExportKind::Rows(_, last)) => {
+                Response::ExportRange(Ok(round.agreed_rows(local, last, missing)))
+            }
+        };
         let ShardContext { cx, .. } = local;
         let rate = cx.throttle.rate().max(1);
         let now = cx.now.monotonic;
@@ -216,14 +216,14 @@ impl Coordinator {
             self.exports.remove(cx, id);
             return cx.reply(request_id, response);
         }
-        export.throttled_response = Some(response);
+        export.stage = Stage::Throttled(Box::new(response));
         export.set_deadline(cx, ready_at);
     }
 }
 
 /// One owner's response to an export request.
 #[derive(Debug)]
-enum ExportPart {
+pub(crate) enum ExportPart {
     Leaves(Vec<(u32, RangeDigest)>),
     Rows { objects: Vec<(Key, Bytes)>, through: ScanBound },
 }
@@ -247,11 +247,14 @@ pub(crate) struct PendingExport {
     partition: PartitionId,
     kind: ExportKind,
     sources: ExportSources,
-    pub(crate) waiting: BTreeSet<NodeId>,
-    parts: BTreeMap<NodeId, ExportPart>,
-    failed: Vec<(NodeId, ReplicaError)>,
-    /// The finished response to an export request, while the background throttle delays it.
-    throttled_response: Option<Response>,
+    stage: Stage,
+}
+
+#[derive(Debug)]
+enum Stage {
+    Collecting(Round<ExportPart>),
+    /// The background throttle delays the finished response.
+    Throttled(Box<Response>),
 }
 
 impl Request for PendingExport {
@@ -259,71 +262,68 @@ impl Request for PendingExport {
 }
 
 impl PendingExport {
+    pub(crate) fn is_waiting_for(&self, node: NodeId) -> bool {
+        matches!(&self.stage, Stage::Collecting(round) if round.waiting().contains(&node))
+    }
+}
+
+impl Round<ExportPart> {
     /// Returns `true` if an owner has not responded, unless it is degraded and the export can do without it.
-    fn must_wait(&self, local: &ShardContext<'_>) -> bool {
-        let has_enough = match self.sources {
+    fn must_wait(&self, local: &ShardContext<'_>, sources: ExportSources, quorum: usize) -> bool {
+        let has_enough = match sources {
             ExportSources::All => false,
-            ExportSources::Healthy => self.parts.len() >= local.cluster.map.quorum(self.partition),
-            ExportSources::Partial => !self.parts.is_empty(),
+            ExportSources::Healthy => self.replies().len() >= quorum,
+            ExportSources::Partial => !self.replies().is_empty(),
         };
-        self.waiting.iter().any(|owner| !has_enough || !local.cluster.peers.is_degraded(*owner))
+        self.waiting().iter().any(|owner| !has_enough || !local.cluster.peers.is_degraded(*owner))
     }
 
-    fn give_up_waiting(&mut self) {
-        let unresponsive = std::mem::take(&mut self.waiting);
-        self.failed.extend(unresponsive.into_iter().map(|node| (node, ReplicaError::Timeout)));
-    }
-
-    fn response(&mut self, local: &ShardContext<'_>) -> Response {
-        let required = local.cluster.map.quorum(self.partition);
-        let responded: Vec<NodeId> = self.parts.keys().copied().collect();
-        let missing: Vec<NodeId> = self.failed.iter().map(|(node, _)| *node).collect();
-        if responded.len() < if self.sources == ExportSources::Partial { 1 } else { required } {
-            let failed = std::mem::take(&mut self.failed);
-            let required = u8::try_from(required).unwrap_or(u8::MAX);
-            return error_response(
-                self.kind,
-                GetError::Unavailable(QuorumNotMet::new(required, responded, failed)),
-            );
+    /// Returns the owners that have failed, or an error if the export cannot do without them.
+    fn missing_owners(&self, sources: ExportSources, quorum: usize) -> Result<Vec<NodeId>, QuorumNotMet> {
+        if self.replies().len() < if sources == ExportSources::Partial { 1 } else { quorum } {
+            let required = u8::try_from(quorum).unwrap_or(u8::MAX);
+            let responded = self.replies().keys().copied().collect();
+            return Err(QuorumNotMet::new(required, responded, self.failed().to_vec()));
         }
-        match self.kind {
-            ExportKind::Leaves => Response::Leaves(Ok(LeafDigests { leaves: self.agreed_leaves(), missing })),
-            ExportKind::Rows(_, last) => Response::ExportRange(Ok(self.agreed_rows(local, last, missing))),
-        }
+        Ok(self.failed().iter().map(|(node, _)| *node).collect())
     }
 
     /// Returns the digest of each non-empty Merkle leaf, with `None` for leaves on which the responding
     /// owners disagree.
     fn agreed_leaves(&self) -> Vec<(u32, Option<RangeDigest>)> {
         let mut found: BTreeMap<u32, Vec<RangeDigest>> = BTreeMap::new();
-        for part in self.parts.values() {
+        for part in self.replies().values() {
             let ExportPart::Leaves(leaves) = part else { continue };
             for (number, sum) in leaves {
                 found.entry(*number).or_default().push(*sum);
             }
         }
         let agreed = |sums: &[RangeDigest]| {
-            let is_same = sums.len() == self.parts.len() && sums.windows(2).all(|pair| pair[0] == pair[1]);
+            let is_same =
+                sums.len() == self.replies().len() && sums.windows(2).all(|pair| pair[0] == pair[1]);
             sums.first().copied().filter(|_| is_same)
         };
         found.into_iter().map(|(number, sums)| (number, agreed(&sums))).collect()
     }
 
-    fn agreed_rows(&mut self, local: &ShardContext<'_>, last: u64, missing: Vec<NodeId>) -> ExportPage {
-        let parts = std::mem::take(&mut self.parts);
+    fn agreed_rows(&self, local: &ShardContext<'_>, last: u64, missing: Vec<NodeId>) -> ExportPage {
+        let parts = self.replies();
         let count = parts.len();
         let through = |part: &ExportPart| {
             if let ExportPart::Rows { through, .. } = part { Some(through.clone()) } else { None }
         };
         let through = parts.values().filter_map(through).min().unwrap_or(ScanBound::end_of(last));
         let mut found: BTreeMap<(u64, Key), Vec<ReplicaRow>> = BTreeMap::new();
-        for part in parts.into_values() {
+        for part in parts.values() {
             let ExportPart::Rows { objects, .. } = part else { continue };
             for (key, object) in objects {
-                let hashed_key = local.cluster.map.hash_key(key);
-                let digest = digest(&hashed_key, &object).ok().flatten();
+                let hashed_key = local.cluster.map.hash_key(key.clone());
+                let digest = digest(&hashed_key, object).ok().flatten();
                 if through.covers(&hashed_key) {
-                    found.entry((hashed_key.hash.0, hashed_key.key)).or_default().push((digest, object));
+                    found
+                        .entry((hashed_key.hash.0, hashed_key.key))
+                        .or_default()
+                        .push((digest, object.clone()));
                 }
             }
         }

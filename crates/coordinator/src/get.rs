@@ -508,19 +508,15 @@ impl Coordinator {
         })
     }
 
-    /// Handles a replica's reply to a get, a follow-up query or an explain request.
-    pub fn on_read_reply(
+    /// Handles a replica's reply to a get.
+    pub(crate) fn on_get_reply(
         &mut self,
         local: &mut ShardContext<'_>,
         from: NodeId,
         id: RequestId,
         mut reply: ReadReply,
     ) {
-        if let Some(pending) = self.queries.remove(&id) {
-            return self.on_query_reply(local, from, pending, reply);
-        }
-        // A reply to a finished get can be ignored: the next heartbeat carries the same information.
-        let Some(get) = self.gets.get(id) else { return self.on_explain_reply(local, from, id, reply) };
+        let Some(get) = self.gets.get(id) else { return debug_panic!("the get has ended") };
         let partition = get.hashed_key.partition;
         let has_newer_layout = local.observe_reply(from, partition, &reply.header);
         if has_newer_layout && reply.header.status == ReplicaStatus::StaleEpoch {
@@ -601,13 +597,14 @@ impl Coordinator {
         self.queries.insert(query_id, pending);
     }
 
-    fn on_query_reply(
+    pub(crate) fn on_query_reply(
         &mut self,
         local: &mut ShardContext<'_>,
         from: NodeId,
-        pending: PendingQuery,
+        id: RequestId,
         reply: ReadReply,
     ) {
+        let Some(pending) = self.queries.remove(&id) else { return debug_panic!("the query has ended") };
         let Some(get) = self.gets.get_mut(pending.get).filter(|_| pending.query.node == from) else {
             return;
         };

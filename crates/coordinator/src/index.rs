@@ -27,7 +27,8 @@ use gramme_wire::PeerMessage;
 use gramme_wire::peer::{ReplicaStatus, ScanIndex, ScanIndexReply};
 
 use crate::Coordinator;
-use crate::list::{bucket_read_quorum, check_quorum};
+use crate::list::bucket_read_quorum;
+use crate::round::Round;
 use crate::table::{Request, RequestTable};
 
 /// The maximum number of candidates of one query that are being read, or wait for an earlier one.
@@ -79,19 +80,12 @@ impl Request for PendingPage {
 
 #[derive(Debug)]
 enum Stage {
-    Collecting(Round),
+    Collecting {
+        round: Round<ScanIndexReply>,
+        /// The number of owner sets that are known to have a quorum.
+        checked: usize,
+    },
     Confirming(Candidates),
-}
-
-#[derive(Debug, Default)]
-struct Round {
-    /// The nodes that were asked, each with `None` until it has replied or failed.
-    outcomes: BTreeMap<NodeId, Option<Result<(), ReplicaError>>>,
-    /// The number of owner sets that are known to have a quorum.
-    checked: usize,
-    rows: BTreeSet<Bytes>,
-    /// The row up to which all replies are complete, or `None` if they cover the whole range.
-    through: Option<Bytes>,
 }
 
 #[derive(Debug)]
@@ -123,14 +117,11 @@ impl IndexQueries {
 
     /// Returns the queries whose round waits for `node`.
     pub(crate) fn waiting_for(&self, node: NodeId) -> Vec<RequestId> {
-        self.pages
-            .ids_where(|page| matches!(&page.stage, Stage::Collecting(round) if round.is_waiting_for(node)))
+        self.pages.ids_where(|page| page.is_waiting_for(node))
     }
-}
 
-impl Round {
-    fn is_waiting_for(&self, node: NodeId) -> bool {
-        self.outcomes.get(&node) == Some(&None)
+    pub(crate) fn contains(&self, id: RequestId) -> bool {
+        self.pages.contains(id)
     }
 }
 
@@ -156,7 +147,7 @@ impl PendingPage {
             r,
             group: group.map(|group| cluster.map.hash_key(group).hash),
             range,
-            stage: Stage::Collecting(Round::default()),
+            stage: Stage::Collecting { round: Round::new(&[]), checked: 0 },
             items: Vec::new(),
             value_bytes: 0,
             cost_bytes: 0,
@@ -177,6 +168,10 @@ impl PendingPage {
         Some(if planted!(IndexOneOwner) { ReplicaSet { required: 1, ..owners } } else { owners })
     }
 
+    fn is_waiting_for(&self, node: NodeId) -> bool {
+        matches!(&self.stage, Stage::Collecting { round, .. } if round.waiting().contains(&node))
+    }
+
     fn missing_items(&self) -> usize {
         self.query.limit as usize - self.items.len()
     }
@@ -191,8 +186,7 @@ impl PendingPage {
         let wanted = self.missing_items() + self.rejected as usize;
         // A node has about N / M of the rows. Twice that rarely leaves the round short.
         let share = 2 * wanted * usize::from(cluster.map.replication_factor()) / nodes.len().max(1) + 8;
-        let outcomes = nodes.iter().map(|node| (*node, None)).collect();
-        self.stage = Stage::Collecting(Round { outcomes, ..Round::default() });
+        self.stage = Stage::Collecting { round: Round::new(&nodes), checked: 0 };
         let request = ScanIndex {
             layout: cluster.map.layout().id(),
             index: self.index.id,
@@ -206,20 +200,23 @@ impl PendingPage {
 
     /// Moves on to the candidates if every partition has a quorum. Returns `false` if the round must wait for more replies.
     fn try_end_round(&mut self, cluster: &ClusterState) -> Result<bool, GetError> {
-        while let Stage::Collecting(round) = &self.stage
-            && let Some(owners) = self.owner_set(cluster, round.checked)
+        while let Stage::Collecting { round, checked } = &self.stage
+            && let Some(owners) = self.owner_set(cluster, *checked)
         {
-            let outcome = |node| round.outcomes.get(&node).copied().unwrap_or(Some(Err(ReplicaError::Down)));
-            if !check_quorum(&owners, outcome).map_err(unavailable)? {
+            if !round.has_quorum(&owners, |_| None).map_err(unavailable)? {
                 return Ok(false);
             }
-            if let Stage::Collecting(round) = &mut self.stage {
-                round.checked += 1;
+            if let Stage::Collecting { checked, .. } = &mut self.stage {
+                *checked += 1;
             }
         }
-        let Stage::Collecting(Round { rows, through, .. }) = &mut self.stage else { return Ok(true) };
-        let found = std::mem::take(rows);
-        let through = through.take();
+        let Stage::Collecting { round, .. } = &self.stage else { return Ok(true) };
+        let found: BTreeSet<Bytes> =
+            round.replies().values().flat_map(|reply| &reply.rows).cloned().collect();
+        // A reply without an end covers the whole range.
+        let ends = round.replies().values().filter_map(|reply| reply.through.clone());
+        let through =
+            if self.query.is_reversed != planted!(IndexLongestReply) { ends.max() } else { ends.min() };
         let searched = self.range.clone();
         match &through {
             Some(through) => self.range.skip_through(through, self.query.is_reversed),
@@ -338,7 +335,7 @@ impl Coordinator {
 
     /// Restarts the rounds that are waiting for replies, because the replies so far may no longer count.
     pub(crate) fn restart_index_rounds(&mut self, local: &mut ShardContext<'_>) {
-        for id in self.index_queries.pages.ids_where(|page| matches!(page.stage, Stage::Collecting(_))) {
+        for id in self.index_queries.pages.ids_where(|page| matches!(page.stage, Stage::Collecting { .. })) {
             self.start_round(local, id);
         }
     }
@@ -351,12 +348,9 @@ impl Coordinator {
         id: RequestId,
         reply: ScanIndexReply,
     ) {
-        let Some(page) = self.index_queries.pages.get_mut(id) else { return };
-        let is_reversed = page.query.is_reversed;
-        let Stage::Collecting(round) = &mut page.state.stage else { return };
-        if !round.is_waiting_for(from) {
+        let Some(page) = self.index_queries.pages.get_mut(id).filter(|page| page.is_waiting_for(from)) else {
             return;
-        }
+        };
         if reply.status == ReplicaStatus::StaleEpoch && reply.layout > local.cluster.map.layout().id() {
             // The round restarts once this node has the newer layout.
             return local.cluster.layouts.schedule_request(local.cx, from);
@@ -364,27 +358,21 @@ impl Coordinator {
         let bytes = reply.rows.iter().map(|row| size_of::<CandidateRow>() + 2 * row.len()).sum();
         let fits = page.memory.try_grow(bytes, local.cx.limits.in_flight_bytes);
         let failure = to_replica_error(reply.status).or((!fits).then_some(ReplicaError::Overloaded));
-        if failure.is_none() {
-            round.rows.extend(reply.rows);
-            let ends = round.through.take().into_iter().chain(reply.through);
-            round.through = if is_reversed != planted!(IndexLongestReply) { ends.max() } else { ends.min() };
-        }
-        round.outcomes.insert(from, Some(failure.map_or(Ok(()), Err)));
-        self.advance_index_query(local, id);
+        self.on_index_outcome(local, id, from, failure.map_or(Ok(reply), Err));
     }
 
-    pub(crate) fn on_index_failure(
+    /// Records a node's reply or failure, and ends the round if that decides it.
+    pub(crate) fn on_index_outcome(
         &mut self,
         local: &mut ShardContext<'_>,
         id: RequestId,
         node: NodeId,
-        failure: ReplicaError,
+        outcome: Result<ScanIndexReply, ReplicaError>,
     ) {
         if let Some(page) = self.index_queries.pages.get_mut(id)
-            && let Stage::Collecting(round) = &mut page.stage
-            && round.is_waiting_for(node)
+            && let Stage::Collecting { round, .. } = &mut page.stage
+            && round.record(node, outcome)
         {
-            round.outcomes.insert(node, Some(Err(failure)));
             self.advance_index_query(local, id);
         }
     }
@@ -518,13 +506,11 @@ impl Coordinator {
     /// Fails a query at its deadline.
     pub fn on_index_query_deadline(&mut self, local: &mut ShardContext<'_>, id: RequestId) {
         let Some(page) = self.index_queries.pages.get_mut(id) else { return };
-        let Stage::Collecting(round) = &mut page.stage else {
+        let Stage::Collecting { round, .. } = &mut page.stage else {
             // The gets have earlier deadlines, so the shard of one of them is stalled.
             return self.complete_index_query(local.cx, id, Err(GetError::Overloaded));
         };
-        for outcome in round.outcomes.values_mut() {
-            *outcome = outcome.or(Some(Err(ReplicaError::Timeout)));
-        }
+        round.time_out();
         self.advance_index_query(local, id);
     }
 

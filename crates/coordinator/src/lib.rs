@@ -14,6 +14,7 @@ mod memory;
 mod put;
 mod range;
 mod read_router;
+mod round;
 mod route;
 mod strict;
 mod table;
@@ -25,6 +26,7 @@ use gramme_quorum::{QuorumNotMet, ReplicaError};
 use gramme_ring::{Layout, NodeId, PartitionId};
 use gramme_shard::ShardContext;
 use gramme_step::{Instant, LoadFailed, ReplyTo, RequestId, StepContext, Timer};
+use gramme_wire::peer::ReadReply;
 
 use crate::dedup::{DedupTable, PutId};
 use crate::explain::PendingExplain;
@@ -52,6 +54,45 @@ const LINGER_US: u64 = 2_000_000;
 /// Returns the error of a request that needed only `node`, and failed there.
 fn failed_at(node: NodeId, failure: ReplicaError) -> QuorumNotMet {
     QuorumNotMet::new(1, Vec::new(), vec![(node, failure)])
+}
+
+/// The kind of a pending request, which determines its handler for each event.
+///
+/// Events match on the kind without a wildcard, so a new kind does not compile until each event handles or ignores it. A timer
+/// carries the kind in its [`Timer`] variant. Range queries and watches have no kind, because only their gets await replies.
+#[derive(Clone, Copy, Debug)]
+enum Kind {
+    Get,
+    LocalGet,
+    Put,
+    Proposal,
+    Forward,
+    List,
+    Index,
+    Export,
+    Explain,
+    /// A get's follow-up query to one replica.
+    Query,
+    /// A request for the digests that confirm local gets.
+    Digests,
+}
+
+impl Kind {
+    /// All kinds, in the order in which they are searched and notified. The frequent ones come first. Gets precede the kinds
+    /// that start gets, so that an event does not restart a get that it has just caused.
+    const ALL: &[Self] = &[
+        Self::Get,
+        Self::LocalGet,
+        Self::Put,
+        Self::Proposal,
+        Self::Forward,
+        Self::List,
+        Self::Index,
+        Self::Export,
+        Self::Explain,
+        Self::Query,
+        Self::Digests,
+    ];
 }
 
 /// The state of all requests that one shard coordinates or forwards, by request ID.
@@ -160,12 +201,63 @@ impl Coordinator {
         if has_memory && self.in_flight() < 3 * cx.max_requests() { LINGER_US } else { 0 }
     }
 
+    /// Returns the kind of the request `id`, or `None` if it has ended, has a new ID, or is not the coordinator's.
+    fn kind_of(&self, id: RequestId) -> Option<Kind> {
+        Kind::ALL.iter().copied().find(|kind| match kind {
+            Kind::Get => self.gets.contains(id),
+            Kind::LocalGet => self.local_gets.contains(id),
+            Kind::Put => self.puts.contains(id),
+            Kind::Proposal => self.proposals.key_of(id).is_some(),
+            Kind::Forward => self.forwards.contains(id),
+            Kind::List => self.lists.contains(id),
+            Kind::Index => self.index_queries.contains(id),
+            Kind::Export => self.exports.contains(id),
+            Kind::Explain => self.explains.contains(id),
+            Kind::Query => self.queries.contains_key(&id),
+            Kind::Digests => self.local_gets.contains_round_trip(id),
+        })
+    }
+
+    /// Handles a replica's reply to a get, a follow-up query or an explain request.
+    pub fn on_read_reply(
+        &mut self,
+        local: &mut ShardContext<'_>,
+        from: NodeId,
+        id: RequestId,
+        reply: ReadReply,
+    ) {
+        // A reply to a finished get can be ignored: the next heartbeat carries the same information.
+        let Some(kind) = self.kind_of(id) else { return };
+        match kind {
+            Kind::Get => self.on_get_reply(local, from, id, reply),
+            Kind::Explain => self.on_explain_reply(local, from, id, reply),
+            Kind::Query => self.on_query_reply(local, from, id, reply),
+            Kind::LocalGet
+            | Kind::Put
+            | Kind::Proposal
+            | Kind::Forward
+            | Kind::List
+            | Kind::Index
+            | Kind::Export
+            | Kind::Digests => {}
+        }
+    }
+
     /// Continues the get, put or strict operation `id`, whose key has been loaded.
     pub fn on_loaded(&mut self, local: &mut ShardContext<'_>, id: RequestId, result: Result<(), LoadFailed>) {
-        match self.proposals.key_of(id) {
-            Some(_) => self.on_proposal(local, id, ProposalEvent::Loaded(result)),
-            None if self.local_gets.contains(id) => self.on_local_get_loaded(local, id, result),
-            None => self.on_put(local, id, PutEvent::Loaded(result)),
+        let Some(kind) = self.kind_of(id) else { return };
+        match kind {
+            Kind::LocalGet => self.on_local_get_loaded(local, id, result),
+            Kind::Put => self.on_put(local, id, PutEvent::Loaded(result)),
+            Kind::Proposal => self.on_proposal(local, id, ProposalEvent::Loaded(result)),
+            Kind::Get
+            | Kind::Forward
+            | Kind::List
+            | Kind::Index
+            | Kind::Export
+            | Kind::Explain
+            | Kind::Query
+            | Kind::Digests => {}
         }
     }
 
@@ -178,16 +270,21 @@ impl Coordinator {
         id: RequestId,
         failure: ReplicaError,
     ) {
-        self.on_digests_failure(local, id, to);
-        self.on_query_failure(local, id, failure);
-        self.on_get_failure(local, id, to, failure);
-        self.on_put_failure(local, id, to, failure);
-        self.on_strict_failure(local, id, to, failure);
-        self.on_forward_not_started(local, id, to, failure);
-        self.on_list_failure(local, id, to, failure);
-        self.on_index_failure(local, id, to, failure);
-        self.on_export_failure(local, id, to, failure);
-        self.on_explain_failure(local, id, to, failure);
+        let Some(kind) = self.kind_of(id) else { return };
+        match kind {
+            Kind::Get => self.on_get_failure(local, id, to, failure),
+            Kind::Put => self.on_put_failure(local, id, to, failure),
+            Kind::Proposal => self.on_strict_failure(local, id, to, failure),
+            Kind::Forward => self.on_forward_not_started(local, id, to, failure),
+            Kind::List => self.on_list_outcome(local, id, to, Err(failure)),
+            Kind::Index => self.on_index_outcome(local, id, to, Err(failure)),
+            Kind::Export => self.on_export_outcome(local, id, to, Err(failure)),
+            Kind::Explain => self.on_explain_failure(local, id, to, failure),
+            Kind::Query => self.on_query_failure(local, id, failure),
+            Kind::Digests => self.on_digests_failure(local, id, to),
+            // A local get sends no message under its own ID.
+            Kind::LocalGet => {}
+        }
     }
 
     /// Includes `node`, which has probably missed writes, in gets for a while, so that they repair it.
@@ -197,20 +294,46 @@ impl Coordinator {
 
     /// Sends the gets and puts that are waiting for a suspect node to fallbacks as well.
     pub fn on_peer_suspect(&mut self, local: &mut ShardContext<'_>, node: NodeId) {
-        self.on_get_peer_suspect(local, node);
-        self.convert_gets_awaiting(local, node);
-        self.on_put_peer_suspect(local, node);
-        self.reroute_strict_reads(local, node);
+        for kind in Kind::ALL {
+            match kind {
+                Kind::Get => self.on_get_peer_suspect(local, node),
+                Kind::LocalGet => self.convert_gets_awaiting(local, node),
+                Kind::Put => self.on_put_peer_suspect(local, node),
+                Kind::Proposal => self.reroute_strict_reads(local, node),
+                Kind::Forward
+                | Kind::List
+                | Kind::Index
+                | Kind::Export
+                | Kind::Explain
+                | Kind::Query
+                | Kind::Digests => {}
+            }
+        }
     }
 
     /// Releases the requests that wait for a degraded node, which may be this one.
     pub fn on_degraded_timer(&mut self, local: &mut ShardContext<'_>) {
-        if local.cluster.peers.is_degraded(local.cx.local_id()) {
-            self.hand_over_reading_puts(local);
-            self.hand_over_reading_proposals(local);
-        }
-        for id in self.exports.ids_where(|_| true) {
-            self.complete_export(local, id);
+        let is_degraded = local.cluster.peers.is_degraded(local.cx.local_id());
+        for kind in Kind::ALL {
+            match kind {
+                Kind::Put if is_degraded => self.hand_over_reading_puts(local),
+                Kind::Proposal if is_degraded => self.hand_over_reading_proposals(local),
+                Kind::Export => {
+                    for id in self.exports.ids_where(|_| true) {
+                        self.complete_export(local, id);
+                    }
+                }
+                Kind::Get
+                | Kind::LocalGet
+                | Kind::Put
+                | Kind::Proposal
+                | Kind::Forward
+                | Kind::List
+                | Kind::Index
+                | Kind::Explain
+                | Kind::Query
+                | Kind::Digests => {}
+            }
         }
     }
 
@@ -222,38 +345,50 @@ impl Coordinator {
         for id in self.proposals.ids() {
             self.on_strict_failure(local, id, node, ReplicaError::Timeout);
         }
-        for id in self.waiting_for(node) {
+        let waiting: Vec<RequestId> =
+            Kind::ALL.iter().flat_map(|kind| self.waiting_for(*kind, node)).collect();
+        for id in waiting {
             self.on_undelivered(local, node, id, ReplicaError::Timeout);
         }
         self.convert_gets_awaiting(local, node);
         self.wake_watches_at(local, node);
     }
 
-    /// Returns the requests that are waiting for a reply from `node`, excluding forwarded puts.
-    fn waiting_for(&self, node: NodeId) -> Vec<RequestId> {
-        let queries = self.queries.iter().filter(|(_, pending)| pending.query.node == node);
-        [
-            self.gets.ids_where(|get| get.fsm.is_pending(node)),
-            self.puts.ids_where(|put| put.is_waiting_for(node)),
-            self.lists.ids_where(|list| list.waiting.contains(&node)),
-            self.index_queries.waiting_for(node),
-            self.exports.ids_where(|export| export.waiting.contains(&node)),
-            queries.map(|(id, _)| *id).collect(),
-        ]
-        .concat()
+    /// Returns the requests of one kind that treat the failure of `node` like an undelivered message.
+    fn waiting_for(&self, kind: Kind, node: NodeId) -> Vec<RequestId> {
+        match kind {
+            Kind::Get => self.gets.ids_where(|get| get.fsm.is_pending(node)),
+            Kind::Put => self.puts.ids_where(|put| put.is_waiting_for(node)),
+            Kind::List => self.lists.ids_where(|list| list.is_waiting_for(node)),
+            Kind::Index => self.index_queries.waiting_for(node),
+            Kind::Export => self.exports.ids_where(|export| export.is_waiting_for(node)),
+            Kind::Query => {
+                let queries = self.queries.iter().filter(|(_, pending)| pending.query.node == node);
+                queries.map(|(id, _)| *id).collect()
+            }
+            // An explain request waits until its deadline. `on_peer_down` handles the others separately.
+            Kind::LocalGet | Kind::Proposal | Kind::Forward | Kind::Explain | Kind::Digests => Vec::new(),
+        }
     }
 
     /// Restarts the requests for partitions whose owners changed. `changed` must be sorted in ascending
     /// order.
     pub fn on_layout(&mut self, local: &mut ShardContext<'_>, changed: &[PartitionId]) {
         self.update_partitions(local.cluster.map.layout());
-        self.on_get_layout(local, changed);
-        self.convert_local_gets(local);
-        self.on_put_layout(local, changed);
-        self.restart_proposals(local, |_, partition| changed.binary_search(&partition).is_ok());
-        self.restart_lists(local);
-        self.restart_index_rounds(local);
-        self.on_export_layout(local);
+        for kind in Kind::ALL {
+            match kind {
+                Kind::Get => self.on_get_layout(local, changed),
+                Kind::LocalGet => self.convert_local_gets(local),
+                Kind::Put => self.on_put_layout(local, changed),
+                Kind::Proposal => {
+                    self.restart_proposals(local, |_, partition| changed.binary_search(&partition).is_ok());
+                }
+                Kind::List => self.restart_lists(local),
+                Kind::Index => self.restart_index_rounds(local),
+                Kind::Export => self.on_export_layout(local),
+                Kind::Forward | Kind::Explain | Kind::Query | Kind::Digests => {}
+            }
+        }
         self.wake_watches(local, |partition| changed.binary_search(&partition).is_ok());
     }
 
@@ -271,11 +406,20 @@ impl Coordinator {
     /// Stops counting this node's own replies toward quorums for the partitions that are no longer
     /// quorum-eligible.
     pub fn exclude_own_replies(&mut self, local: &mut ShardContext<'_>) {
-        self.exclude_own_reads(local);
-        self.convert_local_gets(local);
-        self.exclude_own_acks(local);
-        self.restart_proposals(local, |local, partition| local.store.check_eligible(partition).is_err());
-        self.restart_lists(local);
-        self.restart_index_rounds(local);
+        for kind in Kind::ALL {
+            match kind {
+                Kind::Get => self.exclude_own_reads(local),
+                Kind::LocalGet => self.convert_local_gets(local),
+                Kind::Put => self.exclude_own_acks(local),
+                Kind::Proposal => {
+                    self.restart_proposals(local, |local, partition| {
+                        local.store.check_eligible(partition).is_err()
+                    });
+                }
+                Kind::List => self.restart_lists(local),
+                Kind::Index => self.restart_index_rounds(local),
+                Kind::Forward | Kind::Export | Kind::Explain | Kind::Query | Kind::Digests => {}
+            }
+        }
     }
 }

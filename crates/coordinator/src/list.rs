@@ -13,8 +13,6 @@
 //!
 //! Fallbacks never count, because they cannot tell which keys they lack. R is at least a majority.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use gramme_api::{BucketProperties, ClientListKeys, Cursor, HashedKey, KeysPage, Response, ScanBound};
 use gramme_base::{debug_panic, planted};
 use gramme_cluster::{ClusterState, QuorumSpec};
@@ -28,6 +26,7 @@ use gramme_wire::peer::{ListKeys, ListKeysReply, ListedRow, ReplicaStatus};
 
 use crate::Coordinator;
 use crate::get::GetRequester;
+use crate::round::Round;
 use crate::table::Request;
 
 /// The maximum number of keys in one page of a listing that are read individually, which bounds the page's
@@ -42,19 +41,25 @@ pub(crate) struct PendingList {
     request_id: ClientRequestId,
     request: ClientListKeys,
     r: Quorum,
-    /// The members that have not replied. Empty once the page has its quorums.
-    pub(crate) waiting: BTreeSet<NodeId>,
-    replies: BTreeMap<NodeId, Result<ListKeysReply, ReplicaError>>,
     /// The end of the page, up to which all successful replies are complete.
     through: ScanBound,
-    /// The first partition of the page that is not known to have a quorum.
-    unchecked: PartitionId,
     /// The keys that are known to have a value.
     keys: Vec<Key>,
-    /// The keys on which the replicas disagree, and whose gets have not started.
-    divergent: Vec<Key>,
-    /// The number of gets in flight.
-    reading: usize,
+    stage: Stage,
+}
+
+#[derive(Debug)]
+enum Stage {
+    Collecting {
+        round: Round<ListKeysReply>,
+        /// The first partition of the page that is not known to have a quorum.
+        unchecked: PartitionId,
+    },
+    Reading {
+        /// The keys on which the replicas disagree, and whose gets have not started.
+        divergent: Vec<Key>,
+        gets_in_flight: usize,
+    },
 }
 
 impl Request for PendingList {
@@ -62,55 +67,41 @@ impl Request for PendingList {
 }
 
 impl PendingList {
-    fn owners(&self, cluster: &ClusterState, partition: PartitionId) -> ReplicaSet {
-        let owners = cluster.map.read_sets(partition, QuorumSpec::new(self.r, Quorum::Majority)).current;
-        if planted!(ListFromOneOwner) { ReplicaSet { required: 1, ..owners } } else { owners }
-    }
-
-    /// Returns whether the reply of `owner` counts toward the quorum of `partition`, or `None` if it has not
-    /// replied.
-    fn outcome(&self, owner: NodeId, partition: PartitionId) -> Option<Result<(), ReplicaError>> {
-        Some(self.replies.get(&owner)?.as_ref().map_err(|failure| *failure).and_then(|reply| {
-            let found = reply.unavailable.binary_search_by_key(&partition.prefix, |(other, _)| other.prefix);
-            found.ok().and_then(|at| to_replica_error(reply.unavailable[at].1)).map_or(Ok(()), Err)
-        }))
-    }
-
-    /// Returns the `owners` whose replies count toward the quorum of `partition`.
-    fn responded(&self, owners: &[NodeId], partition: PartitionId) -> impl Iterator<Item = NodeId> {
-        owners.iter().copied().filter(move |owner| self.outcome(*owner, partition) == Some(Ok(())))
+    pub(crate) fn is_waiting_for(&self, node: NodeId) -> bool {
+        matches!(&self.stage, Stage::Collecting { round, .. } if round.waiting().contains(&node))
     }
 
     /// Returns `true` if every partition of the page has a quorum, or an error if one can no longer reach it.
     fn has_quorums(&mut self, cluster: &ClusterState) -> Result<bool, QuorumNotMet> {
+        let Stage::Collecting { round, unchecked } = &mut self.stage else { return Ok(true) };
         let last = cluster.map.layout().partition_of(KeyHash(self.through.hash));
-        while self.unchecked.prefix <= last.prefix {
-            let partition = self.unchecked;
-            let outcome = |owner| {
-                let unasked = (!self.waiting.contains(&owner)).then_some(Err(ReplicaError::Down));
-                self.outcome(owner, partition).or(unasked)
-            };
-            if !check_quorum(&self.owners(cluster, partition), outcome)? {
+        while unchecked.prefix <= last.prefix {
+            let owners = owner_set(cluster, *unchecked, self.r);
+            if !round.has_quorum(&owners, |reply| failure_in(reply, *unchecked))? {
                 return Ok(false);
             }
-            self.unchecked.prefix += 1;
+            unchecked.prefix += 1;
         }
         Ok(true)
     }
 
-    /// Compares the rows of each partition's quorum, and sorts their keys into `keys` and `divergent`.
+    /// Ends the round: compares the rows of each partition's quorum, and sorts their keys into `keys` and `divergent`.
     fn compare(&mut self, cluster: &ClusterState) {
+        let Stage::Collecting { round, .. } = &self.stage else { return debug_panic!("the round has ended") };
+        let mut divergent = Vec::new();
         let mut rows: Vec<(HashedKey, NodeId, &ListedRow)> = Vec::new();
-        for (node, reply) in &self.replies {
-            let own = reply.iter().flat_map(|reply| &reply.rows);
-            rows.extend(own.map(|row| (cluster.map.hash_key(row.key.clone()), *node, row)));
+        for (node, reply) in round.replies() {
+            rows.extend(reply.rows.iter().map(|row| (cluster.map.hash_key(row.key.clone()), *node, row)));
         }
         rows.retain(|(hashed_key, ..)| self.through.covers(hashed_key));
         rows.sort_by(|one, other| one.0.cmp(&other.0));
         'page: for rows in rows.chunk_by(|one, other| one.0.partition == other.0.partition) {
             let partition = rows[0].0.partition;
-            let ReplicaSet { owners, required } = self.owners(cluster, partition);
-            let quorum: Vec<NodeId> = self.responded(&owners, partition).take(required.into()).collect();
+            let ReplicaSet { owners, required } = owner_set(cluster, partition, self.r);
+            let counts = |owner: &NodeId| {
+                round.replies().get(owner).is_some_and(|reply| failure_in(reply, partition).is_none())
+            };
+            let quorum: Vec<NodeId> = owners.into_iter().filter(counts).take(required.into()).collect();
             for rows in rows.chunk_by(|one, other| one.0 == other.0) {
                 let counted =
                     || rows.iter().filter(|(_, node, _)| quorum.contains(node)).map(|(.., row)| *row);
@@ -118,40 +109,29 @@ impl PendingList {
                 let is_same = first.digest.is_some() && counted().all(|row| row == first);
                 // An owner that lacks a value may have missed it, or may have collected its tombstone.
                 if !is_same || first.has_value && counted().count() < quorum.len() {
-                    self.divergent.push(first.key.clone());
+                    divergent.push(first.key.clone());
                 } else if first.has_value {
                     self.keys.push(first.key.clone());
                 }
-                if self.divergent.len() == MAX_DIVERGENT_KEYS {
+                if divergent.len() == MAX_DIVERGENT_KEYS {
                     self.through = ScanBound::at(&rows[0].0);
                     break 'page;
                 }
             }
         }
-        self.waiting.clear();
-        self.replies.clear();
+        self.stage = Stage::Reading { divergent, gets_in_flight: 0 };
     }
 }
 
-/// Returns whether `set` has its quorum, given the outcome for each owner, or `None` while the owner's reply is pending.
-///
-/// Returns an error if the quorum can no longer be reached.
-pub(crate) fn check_quorum(
-    set: &ReplicaSet,
-    outcome: impl Fn(NodeId) -> Option<Result<(), ReplicaError>>,
-) -> Result<bool, QuorumNotMet> {
-    let with = |wanted| {
-        set.owners.iter().copied().filter({
-            let outcome = &outcome;
-            move |owner| outcome(*owner) == wanted
-        })
-    };
-    let missing = usize::from(set.required).saturating_sub(with(Some(Ok(()))).count());
-    if missing == 0 || with(None).count() >= missing {
-        return Ok(missing == 0);
-    }
-    let failed = set.owners.iter().filter_map(|owner| Some((*owner, outcome(*owner)?.err()?))).collect();
-    Err(QuorumNotMet::new(set.required, with(Some(Ok(()))).collect(), failed))
+fn owner_set(cluster: &ClusterState, partition: PartitionId, r: Quorum) -> ReplicaSet {
+    let owners = cluster.map.read_sets(partition, QuorumSpec::new(r, Quorum::Majority)).current;
+    if planted!(ListFromOneOwner) { ReplicaSet { required: 1, ..owners } } else { owners }
+}
+
+/// Returns the reason why `reply` does not count toward the quorum of `partition`, if any.
+fn failure_in(reply: &ListKeysReply, partition: PartitionId) -> Option<ReplicaError> {
+    let at = reply.unavailable.binary_search_by_key(&partition.prefix, |(other, _)| other.prefix).ok()?;
+    to_replica_error(reply.unavailable[at].1)
 }
 
 /// Returns the read quorum of a listing or an index query: the largest R or PR of the bucket, or of all buckets of the type,
@@ -216,28 +196,24 @@ impl Coordinator {
             after,
             limit: request.limit,
         };
-        let waiting: BTreeSet<NodeId> = cluster.map.members().iter().map(|member| member.id).collect();
+        let members: Vec<NodeId> = cluster.map.members().iter().map(|member| member.id).collect();
         let list = PendingList {
             request_id,
             request,
             r,
-            waiting,
-            replies: BTreeMap::new(),
             through: ScanBound::end_of(last),
-            unchecked: partition,
             keys: Vec::new(),
-            divergent: Vec::new(),
-            reading: 0,
+            stage: Stage::Collecting { round: Round::new(&members), unchecked: partition },
         };
         let list = self.lists.insert(cx, deadline, self.memory.acquire(0), list);
-        for member in &list.waiting {
-            cx.send(*member, list.id(), list.remaining_us(cx), PeerMessage::ListKeys(message.clone()));
+        for member in members {
+            cx.send(member, list.id(), list.remaining_us(cx), PeerMessage::ListKeys(message.clone()));
         }
     }
 
     /// Restarts the listings that are waiting for replies, because the replies so far may no longer count.
     pub(crate) fn restart_lists(&mut self, local: &mut ShardContext<'_>) {
-        for id in self.lists.ids_where(|list| !list.waiting.is_empty()) {
+        for id in self.lists.ids_where(|list| matches!(list.stage, Stage::Collecting { .. })) {
             let Some(list) = self.lists.remove(local.cx, id) else { continue };
             let deadline = list.deadline();
             self.request_rows(local, list.request_id, list.state.request, deadline);
@@ -252,7 +228,7 @@ impl Coordinator {
         id: RequestId,
         reply: ListKeysReply,
     ) {
-        let Some(list) = self.lists.get_mut(id).filter(|list| list.waiting.contains(&from)) else { return };
+        let Some(list) = self.lists.get_mut(id).filter(|list| list.is_waiting_for(from)) else { return };
         if reply.header.status == ReplicaStatus::StaleEpoch
             && reply.header.epoch > local.cluster.map.layout().id()
         {
@@ -260,36 +236,30 @@ impl Coordinator {
             return local.cluster.layouts.schedule_request(local.cx, from);
         }
         if let Some(failure) = to_replica_error(reply.header.status) {
-            return self.on_list_failure(local, id, from, failure);
+            return self.on_list_outcome(local, id, from, Err(failure));
         }
         let bytes = reply.rows.iter().map(|row| size_of::<ListedRow>() + row.key.as_bytes().len()).sum();
         if !list.memory.try_grow(bytes, local.cx.limits.in_flight_bytes) {
-            return self.on_list_failure(local, id, from, ReplicaError::Overloaded);
+            return self.on_list_outcome(local, id, from, Err(ReplicaError::Overloaded));
         }
         list.through =
             ScanBound { hash: reply.through, key: reply.last_key.clone() }.min(list.through.clone());
-        list.waiting.remove(&from);
-        list.replies.insert(from, Ok(reply));
-        self.check_quorums(local, id);
+        self.on_list_outcome(local, id, from, Ok(reply));
     }
 
-    pub(crate) fn on_list_failure(
+    /// Records a member's reply or failure, and ends the round if that decides it.
+    pub(crate) fn on_list_outcome(
         &mut self,
         local: &mut ShardContext<'_>,
         id: RequestId,
         node: NodeId,
-        failure: ReplicaError,
+        outcome: Result<ListKeysReply, ReplicaError>,
     ) {
-        if let Some(list) = self.lists.get_mut(id)
-            && list.waiting.remove(&node)
-        {
-            list.replies.insert(node, Err(failure));
-            self.check_quorums(local, id);
-        }
-    }
-
-    fn check_quorums(&mut self, local: &mut ShardContext<'_>, id: RequestId) {
         let Some(list) = self.lists.get_mut(id) else { return debug_panic!("the listing has ended") };
+        let Stage::Collecting { round, .. } = &mut list.stage else { return };
+        if !round.record(node, outcome) {
+            return;
+        }
         match list.has_quorums(local.cluster) {
             Ok(false) => {}
             Ok(true) => {
@@ -302,14 +272,17 @@ impl Coordinator {
 
     /// Starts gets for the keys of a page on which the replicas disagree, or responds if none remain.
     fn read_divergent(&mut self, local: &mut ShardContext<'_>, id: RequestId) {
-        while let Some(list) = self.lists.get_mut(id).filter(|list| list.reading < MAX_CONCURRENT_GETS) {
-            let Some(key) = list.divergent.pop() else {
-                if list.reading == 0 {
+        while let Some(list) = self.lists.get_mut(id)
+            && let Stage::Reading { divergent, gets_in_flight } = &mut list.stage
+            && *gets_in_flight < MAX_CONCURRENT_GETS
+        {
+            let Some(key) = divergent.pop() else {
+                if *gets_in_flight == 0 {
                     self.complete_list(local.cx, id, None);
                 }
                 return;
             };
-            list.reading += 1;
+            *gets_in_flight += 1;
             let timeout_ms = list.remaining_ms(local.cx);
             let options = GetOptions { r: list.r, sloppy: Some(false), timeout_ms, ..GetOptions::default() };
             self.start_get(local, GetRequester::Listing(id), key, &options);
@@ -324,11 +297,13 @@ impl Coordinator {
         result: Result<Option<Key>, GetError>,
     ) {
         let Some(list) = self.lists.get_mut(id) else { return };
-        debug_assert!(list.waiting.is_empty(), "a listing reads keys only once it has its quorums");
+        let Stage::Reading { gets_in_flight, .. } = &mut list.stage else {
+            return debug_panic!("a listing reads keys only once it has its quorums");
+        };
         match result {
             Ok(key) => {
+                *gets_in_flight -= 1;
                 list.keys.extend(key);
-                list.reading -= 1;
                 self.read_divergent(local, id);
             }
             Err(error) => self.complete_list(local.cx, id, Some(error)),
@@ -337,10 +312,10 @@ impl Coordinator {
 
     /// Fails a key listing whose deadline has expired.
     pub fn on_list_deadline(&mut self, cx: &mut StepContext, cluster: &ClusterState, id: RequestId) {
+        let Some(list) = self.lists.get_mut(id) else { return };
         // A listing that is not waiting for rows fails with its gets, whose deadlines are no later.
-        let Some(list) = self.lists.get_mut(id).filter(|list| !list.waiting.is_empty()) else { return };
-        let unresponsive = std::mem::take(&mut list.waiting);
-        list.replies.extend(unresponsive.into_iter().map(|node| (node, Err(ReplicaError::Timeout))));
+        let Stage::Collecting { round, .. } = &mut list.stage else { return };
+        round.time_out();
         let not_met = list.has_quorums(cluster).err().unwrap_or_default();
         self.complete_list(cx, id, Some(GetError::Unavailable(not_met)));
     }

@@ -91,6 +91,14 @@ impl LocalGets {
     pub(crate) fn contains(&self, id: RequestId) -> bool {
         self.gets.contains_key(&id)
     }
+
+    /// Returns `true` if `id` is a request for digests that is in flight.
+    pub(crate) fn contains_round_trip(&self, id: RequestId) -> bool {
+        self.queues
+            .values()
+            .filter_map(|queue| queue.in_flight.as_ref())
+            .any(|round_trip| round_trip.id == id)
+    }
 }
 
 impl Coordinator {
@@ -263,7 +271,7 @@ impl Coordinator {
         }
     }
 
-    /// Handles the failure of the request `id` to `peer`, if it is a request for digests.
+    /// Handles the failure of the request for digests `id`, if it was sent to `peer`.
     pub(crate) fn on_digests_failure(&mut self, local: &mut ShardContext<'_>, id: RequestId, peer: NodeId) {
         let in_flight = self.local_gets.queues.get(&peer).and_then(|queue| queue.in_flight.as_ref());
         if in_flight.is_some_and(|round_trip| round_trip.id == id) {

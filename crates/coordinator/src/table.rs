@@ -132,6 +132,10 @@ impl<T: Request> RequestTable<T> {
         self.entries.remove(&id).inspect(|entry| entry.cancel_timer(cx))
     }
 
+    pub(crate) fn contains(&self, id: RequestId) -> bool {
+        self.entries.contains_key(&id)
+    }
+
     pub(crate) fn get(&self, id: RequestId) -> Option<&Entry<T>> {
         self.entries.get(&id).map(Box::as_ref)
     }
