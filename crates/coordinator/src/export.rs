@@ -3,9 +3,8 @@
 //! One replica is not enough, because it may lack acknowledged writes. Replicas that were read at different
 //! times cannot be merged: if one owner has already garbage-collected the record that a version was
 //! superseded, that version would reappear. All owners are therefore queried, as in an anti-entropy exchange
-//! ([`CompareRange`] without keys). Rows on which they agree are returned. For the other rows only the keys
-//! are returned, and the requester fetches them with ordinary reads. Without concurrent writes there are no
-//! such rows.
+//! ([`CompareRange`] without keys). Rows on which they agree are returned. The other keys are read with
+//! ordinary gets, one at a time. Without concurrent writes there are no such keys.
 //!
 //! A backup matters most when most owners are down. The requester may therefore accept a single replica, and
 //! the response lists the missing owners.
@@ -13,21 +12,24 @@
 //! The leaves of the owners' Merkle trees can be requested first. Leaves that have not changed since the last
 //! backup need not be read.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
-use gramme_api::{ExportPage, ExportSources, LeafDigests, Response, ScanBound};
+use gramme_api::{
+    ClientGet, ExportPage, ExportSources, GetResult, HashedKey, LeafDigests, Response, ScanBound,
+};
 use gramme_base::debug_panic;
 use gramme_gossip::MemberState;
 use gramme_object::{Key, Object};
-use gramme_quorum::{GetError, QuorumNotMet, ReplicaError};
+use gramme_quorum::{GetError, GetOptions, Quorum, QuorumNotMet, ReplicaError};
 use gramme_ring::{NodeId, PartitionId};
 use gramme_shard::{ShardContext, digest, request_header, to_replica_error};
-use gramme_step::{ClientRequestId, RequestId, Timer};
+use gramme_step::{ClientRequestId, Instant, RequestId, StepContext, Timer};
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{CompareRange, CompareRangeReply, Leaves, LeavesReply, RangeDigest};
 
 use crate::Coordinator;
+use crate::key_read::KeyReader;
 use crate::round::Round;
 use crate::table::Request;
 
@@ -83,6 +85,7 @@ impl Coordinator {
             partition,
             kind,
             sources,
+            timeout_ms,
             stage: Stage::Collecting(Round::new(&owners)),
         };
         let id = self.exports.insert(local.cx, deadline, self.memory.acquire(0), export).id();
@@ -155,7 +158,7 @@ impl Coordinator {
             && let Stage::Collecting(round) = &mut export.stage
         {
             round.record(node, outcome);
-            self.complete_export(local, id);
+            self.try_end_export_round(local, id);
         }
     }
 
@@ -174,19 +177,25 @@ impl Coordinator {
     /// responded.
     pub fn on_export_timer(&mut self, local: &mut ShardContext<'_>, id: RequestId) {
         let Some(export) = self.exports.get_mut(id) else { return debug_panic!("the export has ended") };
-        if let Stage::Collecting(round) = &mut export.stage {
-            round.time_out();
-            self.complete_export(local, id);
-        } else if let Some(PendingExport { request_id, stage: Stage::Throttled(response), .. }) =
-            self.exports.remove(local.cx, id).map(|export| export.state)
-        {
-            local.cx.reply(request_id, *response);
+        match &mut export.stage {
+            Stage::Collecting(round) => {
+                round.time_out();
+                self.try_end_export_round(local, id);
+            }
+            // The page ends with the get in flight.
+            Stage::Reading(_) => {}
+            Stage::Throttled(_) => {
+                if let Some(PendingExport { request_id, stage: Stage::Throttled(response), .. }) =
+                    self.exports.remove(local.cx, id).map(|export| export.state)
+                {
+                    local.cx.reply(request_id, *response);
+                }
+            }
         }
     }
 
-    /// Responds to an export once its sources have responded or failed, throttled to the background rate
-    /// limit.
-    pub(crate) fn complete_export(&mut self, local: &mut ShardContext<'_>, id: RequestId) {
+    /// Ends an export's round once its sources have responded or failed, and charges it to the background rate limit.
+    pub(crate) fn try_end_export_round(&mut self, local: &mut ShardContext<'_>, id: RequestId) {
         let Some(export) = self.exports.get_mut(id) else { return debug_panic!("the export has ended") };
         let PendingExport { partition, kind, sources, .. } = export.state;
         let Stage::Collecting(round) = &mut export.stage else { return };
@@ -197,21 +206,70 @@ impl Coordinator {
         round.time_out();
         // The owners read concurrently, so only the largest part is charged.
         let bytes = round.replies().values().map(ExportPart::bytes).max().unwrap_or_default();
+        let ready_at = self.next_export_at.max(local.cx.now.monotonic);
+        self.next_export_at = ready_at + bytes as u64 * 1_000_000 / local.cx.throttle.rate().max(1);
         let response = match (round.missing_owners(sources, quorum), kind) {
             (Err(not_met), _) => error_response(kind, GetError::Unavailable(not_met)),
             (Ok(missing), ExportKind::Leaves) => {
                 Response::Leaves(Ok(LeafDigests { leaves: round.agreed_leaves(), missing }))
             }
             (Ok(missing), ExportKind::Rows(_, last)) => {
-                Response::ExportRange(Ok(round.agreed_rows(local, last, missing)))
+                let draft = round.compare_rows(local, last, missing, ready_at);
+                export.stage = Stage::Reading(draft);
+                return self.read_next_export_key(local, id);
             }
         };
-        let ShardContext { cx, .. } = local;
-        let rate = cx.throttle.rate().max(1);
-        let now = cx.now.monotonic;
-        let ready_at = self.next_export_at.max(now);
-        self.next_export_at = ready_at + bytes as u64 * 1_000_000 / rate;
-        if ready_at == now {
+        self.respond_export(local.cx, id, response, ready_at);
+    }
+
+    /// Starts the get of the next key on which the owners disagree, or responds if none remains.
+    fn read_next_export_key(&mut self, local: &mut ShardContext<'_>, id: RequestId) {
+        let Some(export) = self.exports.get_mut(id) else { return debug_panic!("the export has ended") };
+        let timeout_ms = export.timeout_ms;
+        let Stage::Reading(draft) = &mut export.stage else { return debug_panic!("the export has no rows") };
+        if let Some(next) = draft.divergent.front() {
+            let options = GetOptions { r: draft.r, timeout_ms, ..GetOptions::default() };
+            let get = ClientGet::new(next.key.clone(), options);
+            return self.start_key_read(local, KeyReader::Export(id), get);
+        }
+        let page = std::mem::take(&mut draft.page);
+        let ready_at = draft.ready_at;
+        self.respond_export(local.cx, id, Response::ExportRange(Ok(page)), ready_at);
+    }
+
+    /// Adds the result of an export's get to its page.
+    pub(crate) fn on_export_read(
+        &mut self,
+        local: &mut ShardContext<'_>,
+        id: RequestId,
+        result: Result<GetResult, GetError>,
+    ) {
+        let now = local.cx.now.monotonic;
+        let found = match result {
+            Ok(found) => found,
+            Err(error) => return self.respond_export(local.cx, id, Response::ExportRange(Err(error)), now),
+        };
+        let Some(export) = self.exports.get_mut(id) else { return debug_panic!("the export has ended") };
+        let is_late = now >= export.deadline();
+        let Stage::Reading(DraftPage { page, divergent, .. }) = &mut export.stage else {
+            return debug_panic!("the export has no rows");
+        };
+        let Some(read) = divergent.pop_front() else { return debug_panic!("the export has no get") };
+        let at = page.rows.partition_point(|(hash, key, _)| (*hash, key) < (read.hash.0, &read.key));
+        if is_late && !divergent.is_empty() {
+            // A short page lets the client continue, whereas a timeout would discard the work.
+            divergent.clear();
+            page.rows.truncate(at);
+            page.through = ScanBound::at(&read);
+        }
+        page.rows.insert(at, (read.hash.0, read.key, found.object.to_backup_row()));
+        self.read_next_export_key(local, id);
+    }
+
+    /// Sends the response to an export at `ready_at`, or now if that time has passed.
+    fn respond_export(&mut self, cx: &mut StepContext, id: RequestId, response: Response, ready_at: Instant) {
+        let Some(export) = self.exports.get_mut(id) else { return debug_panic!("the export has ended") };
+        if ready_at <= cx.now.monotonic {
             let request_id = export.request_id;
             self.exports.remove(cx, id);
             return cx.reply(request_id, response);
@@ -247,14 +305,28 @@ pub(crate) struct PendingExport {
     partition: PartitionId,
     kind: ExportKind,
     sources: ExportSources,
+    /// The timeout of the round, and of each get.
+    timeout_ms: u32,
     stage: Stage,
 }
 
 #[derive(Debug)]
 enum Stage {
     Collecting(Round<ExportPart>),
+    Reading(DraftPage),
     /// The background throttle delays the finished response.
     Throttled(Box<Response>),
+}
+
+/// A page that lacks the rows on which the owners disagree.
+#[derive(Debug)]
+struct DraftPage {
+    page: ExportPage,
+    /// The keys of the missing rows, in the order of the page. The first one is being read.
+    divergent: VecDeque<HashedKey>,
+    r: Quorum,
+    /// The earliest time at which the background throttle allows the response.
+    ready_at: Instant,
 }
 
 impl Request for PendingExport {
@@ -306,7 +378,13 @@ impl Round<ExportPart> {
         found.into_iter().map(|(number, sums)| (number, agreed(&sums))).collect()
     }
 
-    fn agreed_rows(&self, local: &ShardContext<'_>, last: u64, missing: Vec<NodeId>) -> ExportPage {
+    fn compare_rows(
+        &self,
+        local: &ShardContext<'_>,
+        last: u64,
+        missing: Vec<NodeId>,
+        ready_at: Instant,
+    ) -> DraftPage {
         let parts = self.replies();
         let count = parts.len();
         let through = |part: &ExportPart| {
@@ -327,9 +405,10 @@ impl Round<ExportPart> {
                 }
             }
         }
-        // A partition has at most 255 owners.
-        let responded = count as u8;
-        let mut page = ExportPage { rows: Vec::new(), divergent: Vec::new(), through, responded, missing };
+        // A write may exist on only one owner, so read from every owner that responded. There are at most 255.
+        let r = if missing.is_empty() { Quorum::All } else { Quorum::Count(count as u8) };
+        let mut page = ExportPage { rows: Vec::new(), through, missing };
+        let mut divergent = VecDeque::new();
         for ((hash, key), mut replicas) in found {
             let digest = replicas[0].0;
             let is_same = digest.is_some() && replicas.iter().all(|(other, _)| *other == digest);
@@ -337,10 +416,10 @@ impl Round<ExportPart> {
             let is_same = is_same && !replicas.iter().any(|(_, object)| is_restorable(&key, object));
             match replicas.pop().filter(|_| is_same && replicas.len() + 1 == count) {
                 Some((_, object)) => page.rows.push((hash, key, object)),
-                None => page.divergent.push((hash, key)),
+                None => divergent.push_back(local.cluster.map.hash_key(key)),
             }
         }
-        page
+        DraftPage { page, divergent, r, ready_at }
     }
 }
 

@@ -10,7 +10,7 @@
 //!
 //! If either stage lacks a quorum, the whole page fails. A page that takes too much work or time ends early, with a cursor.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -27,9 +27,10 @@ use gramme_wire::PeerMessage;
 use gramme_wire::peer::{ReplicaStatus, ScanIndex, ScanIndexReply};
 
 use crate::Coordinator;
+use crate::key_read::KeyReader;
 use crate::list::bucket_read_quorum;
 use crate::round::Round;
-use crate::table::{Request, RequestTable};
+use crate::table::Request;
 
 /// The maximum number of candidates of one query that are being read, or wait for an earlier one.
 const MAX_CONCURRENT_GETS: usize = 16;
@@ -41,20 +42,10 @@ const MAX_REJECTED: u32 = 1_000;
 const PAGE_BYTES: usize = 1 << 20;
 /// The [`Verdict::cost_bytes`] at which a page ends. This bounds the time for which local gets can occupy a shard.
 const MAX_COST_BYTES: usize = 4 << 20;
-/// The first ID of the gets that confirm candidates. The IDs of watches count down from the maximum.
-const FIRST_READ_ID: u64 = 1 << 63;
 
-/// The queries that a shard coordinates, and the candidates that it reads for any shard.
-#[derive(Debug, Default)]
-pub(crate) struct IndexQueries {
-    pages: RequestTable<PendingPage>,
-    /// The candidates that are being read, by the ID of their get.
-    reads: BTreeMap<ClientRequestId, Candidate>,
-    reads_started: u64,
-}
-
+/// An in-flight request for one page of an index.
 #[derive(Debug)]
-struct PendingPage {
+pub(crate) struct PendingPage {
     request_id: ClientRequestId,
     query: Query,
     index: Arc<Index>,
@@ -106,25 +97,6 @@ struct CandidateRow {
     outcome: Option<Option<GetResult>>,
 }
 
-impl IndexQueries {
-    pub(crate) fn len(&self) -> usize {
-        self.pages.len()
-    }
-
-    pub(crate) fn is_idle(&self) -> bool {
-        self.pages.len() == 0 && self.reads.is_empty()
-    }
-
-    /// Returns the queries whose round waits for `node`.
-    pub(crate) fn waiting_for(&self, node: NodeId) -> Vec<RequestId> {
-        self.pages.ids_where(|page| page.is_waiting_for(node))
-    }
-
-    pub(crate) fn contains(&self, id: RequestId) -> bool {
-        self.pages.contains(id)
-    }
-}
-
 impl PendingPage {
     fn new(cluster: &ClusterState, request_id: ClientRequestId, query: Query) -> Result<Self, GetError> {
         let name = &query.index;
@@ -168,7 +140,7 @@ impl PendingPage {
         Some(if planted!(IndexOneOwner) { ReplicaSet { required: 1, ..owners } } else { owners })
     }
 
-    fn is_waiting_for(&self, node: NodeId) -> bool {
+    pub(crate) fn is_waiting_for(&self, node: NodeId) -> bool {
         matches!(&self.stage, Stage::Collecting { round, .. } if round.waiting().contains(&node))
     }
 
@@ -309,8 +281,7 @@ impl Coordinator {
             }
             Ok(page) if page.range.is_empty() => Ok(IndexResult { items: Vec::new(), next: None }),
             Ok(page) => {
-                let id =
-                    self.index_queries.pages.insert(local.cx, deadline, self.memory.acquire(0), page).id();
+                let id = self.index_queries.insert(local.cx, deadline, self.memory.acquire(0), page).id();
                 return self.start_round(local, id);
             }
             Err(error) => Err(error),
@@ -320,7 +291,7 @@ impl Coordinator {
 
     /// Starts a round under a new request ID, so that late replies to earlier rounds are ignored.
     fn start_round(&mut self, local: &mut ShardContext<'_>, id: RequestId) {
-        let Some(page) = self.index_queries.pages.renumber(local.cx, id) else { return };
+        let Some(page) = self.index_queries.renumber(local.cx, id) else { return };
         let timeout_ms = page.remaining_ms(local.cx);
         let (nodes, request) = page.start_round(local.cluster, timeout_ms);
         for node in nodes {
@@ -335,7 +306,7 @@ impl Coordinator {
 
     /// Restarts the rounds that are waiting for replies, because the replies so far may no longer count.
     pub(crate) fn restart_index_rounds(&mut self, local: &mut ShardContext<'_>) {
-        for id in self.index_queries.pages.ids_where(|page| matches!(page.stage, Stage::Collecting { .. })) {
+        for id in self.index_queries.ids_where(|page| matches!(page.stage, Stage::Collecting { .. })) {
             self.start_round(local, id);
         }
     }
@@ -348,7 +319,7 @@ impl Coordinator {
         id: RequestId,
         reply: ScanIndexReply,
     ) {
-        let Some(page) = self.index_queries.pages.get_mut(id).filter(|page| page.is_waiting_for(from)) else {
+        let Some(page) = self.index_queries.get_mut(id).filter(|page| page.is_waiting_for(from)) else {
             return;
         };
         if reply.status == ReplicaStatus::StaleEpoch && reply.layout > local.cluster.map.layout().id() {
@@ -369,7 +340,7 @@ impl Coordinator {
         node: NodeId,
         outcome: Result<ScanIndexReply, ReplicaError>,
     ) {
-        if let Some(page) = self.index_queries.pages.get_mut(id)
+        if let Some(page) = self.index_queries.get_mut(id)
             && let Stage::Collecting { round, .. } = &mut page.stage
             && round.record(node, outcome)
         {
@@ -379,7 +350,7 @@ impl Coordinator {
 
     /// Takes the next step of a page after a reply or a verdict: it waits, reads candidates, starts a round, or responds.
     fn advance_index_query(&mut self, local: &mut ShardContext<'_>, id: RequestId) {
-        let Some(page) = self.index_queries.pages.get_mut(id) else {
+        let Some(page) = self.index_queries.get_mut(id) else {
             return debug_panic!("the query has ended");
         };
         match page.try_end_round(local.cluster) {
@@ -435,29 +406,18 @@ impl Coordinator {
             let shard = shard_of(partition, local.cx.shard_range.depth);
             return local.cx.forward_to_shard(shard, Input::Candidate(candidate.into()));
         }
-        let IndexQueries { reads, reads_started, .. } = &mut self.index_queries;
-        let request_id = ClientRequestId(FIRST_READ_ID + *reads_started);
         let get = candidate.get.clone();
-        *reads_started += 1;
-        reads.insert(request_id, candidate);
-        local.cx.capture_reply(request_id);
-        // Only a client's get runs the protocol for strict keys.
-        self.start_client_get(local, request_id, get);
+        self.start_key_read(local, KeyReader::Index(Box::new(candidate)), get);
     }
 
-    /// Handles the response to a get that this node has started for an index query or a watch.
-    pub fn on_captured_reply(
+    /// Decides whether the value that a candidate's get has returned has the candidate's term.
+    pub(crate) fn on_candidate_read(
         &mut self,
         local: &mut ShardContext<'_>,
-        request_id: ClientRequestId,
-        response: Response,
+        candidate: Candidate,
+        result: Result<GetResult, GetError>,
     ) {
-        let Some(Candidate { query, index, conditions, row, get }) =
-            self.index_queries.reads.remove(&request_id)
-        else {
-            return self.on_watch_read(local, request_id, &response);
-        };
-        let Response::Get(result) = response else { return debug_panic!("a get had another response") };
+        let Candidate { query, index, conditions, row, get } = candidate;
         let rows = result
             .as_ref()
             .map(|found| index.visible_rows(&get.key, &found.object, &conditions))
@@ -479,7 +439,7 @@ impl Coordinator {
         if shard != local.cx.shard_index() {
             return local.cx.forward_to_shard(shard, Input::Verdict(verdict.into()));
         }
-        let Some(page) = self.index_queries.pages.get_mut(id) else { return };
+        let Some(page) = self.index_queries.get_mut(id) else { return };
         let found = match verdict.outcome {
             Ok(found) => found,
             Err(error) => return self.complete_index_query(local.cx, id, Err(error)),
@@ -505,7 +465,7 @@ impl Coordinator {
 
     /// Fails a query at its deadline.
     pub fn on_index_query_deadline(&mut self, local: &mut ShardContext<'_>, id: RequestId) {
-        let Some(page) = self.index_queries.pages.get_mut(id) else { return };
+        let Some(page) = self.index_queries.get_mut(id) else { return };
         let Stage::Collecting { round, .. } = &mut page.stage else {
             // The gets have earlier deadlines, so the shard of one of them is stalled.
             return self.complete_index_query(local.cx, id, Err(GetError::Overloaded));
@@ -515,7 +475,7 @@ impl Coordinator {
     }
 
     fn complete_index_query(&mut self, cx: &mut StepContext, id: RequestId, end: Result<PageEnd, GetError>) {
-        let Some(page) = self.index_queries.pages.remove(cx, id) else {
+        let Some(page) = self.index_queries.remove(cx, id) else {
             return debug_panic!("the query has ended");
         };
         let PendingPage { request_id, index, items, .. } = page.state;

@@ -8,6 +8,7 @@ mod fallback;
 mod forward;
 mod get;
 mod index;
+mod key_read;
 mod list;
 mod local_get;
 mod memory;
@@ -33,7 +34,8 @@ use crate::explain::PendingExplain;
 use crate::export::PendingExport;
 use crate::forward::PendingForward;
 use crate::get::{PendingGet, PendingQuery};
-use crate::index::IndexQueries;
+use crate::index::PendingPage;
+use crate::key_read::KeyReads;
 use crate::list::PendingList;
 use crate::local_get::LocalGets;
 use crate::put::{PendingPut, PutEvent, PutQueues, ScriptLocks};
@@ -115,7 +117,8 @@ pub struct Coordinator {
     /// The puts that must end before this node lowers a claim. See [`Self::is_drained`].
     draining: BTreeSet<Option<PutId>>,
     lists: RequestTable<PendingList>,
-    index_queries: IndexQueries,
+    index_queries: RequestTable<PendingPage>,
+    key_reads: KeyReads,
     ranges: RequestTable<PendingRange>,
     watches: Watches,
     explains: RequestTable<PendingExplain>,
@@ -174,7 +177,7 @@ impl Coordinator {
     pub fn assert_idle(&self, cx: &StepContext) {
         assert_eq!((self.in_flight(), cx.open_requests), (0, 0), "a request has not ended");
         assert!(self.watches.is_empty(), "a watch has not ended");
-        assert!(self.index_queries.is_idle(), "the get of a candidate has not ended");
+        assert!(self.key_reads.is_empty(), "the read of a key has not ended");
         assert!(self.dedup.is_complete(), "a put has ended without an outcome");
         assert!(self.script_locks.is_empty(), "a key is still locked");
         assert!(self.memory.is_unused(), "request memory has leaked");
@@ -320,7 +323,7 @@ impl Coordinator {
                 Kind::Proposal if is_degraded => self.hand_over_reading_proposals(local),
                 Kind::Export => {
                     for id in self.exports.ids_where(|_| true) {
-                        self.complete_export(local, id);
+                        self.try_end_export_round(local, id);
                     }
                 }
                 Kind::Get
@@ -360,7 +363,7 @@ impl Coordinator {
             Kind::Get => self.gets.ids_where(|get| get.fsm.is_pending(node)),
             Kind::Put => self.puts.ids_where(|put| put.is_waiting_for(node)),
             Kind::List => self.lists.ids_where(|list| list.is_waiting_for(node)),
-            Kind::Index => self.index_queries.waiting_for(node),
+            Kind::Index => self.index_queries.ids_where(|page| page.is_waiting_for(node)),
             Kind::Export => self.exports.ids_where(|export| export.is_waiting_for(node)),
             Kind::Query => {
                 let queries = self.queries.iter().filter(|(_, pending)| pending.query.node == node);

@@ -160,10 +160,10 @@ pub(crate) async fn rows(handle: &Handle, parts: &Parts) -> Result<Response, Htt
     let partition = partition(&parts.uri)?;
     let sources = sources(&parts.uri)?;
     let after = &after;
-    let read_options = &read_options;
+    let timeout_ms = read_options.timeout_ms;
     let read = || async move {
         let range = (first, after.clone(), last);
-        let mut exported = export::export_rows(handle, partition, range, sources, read_options).await?;
+        let mut exported = export::export_rows(handle, partition, range, sources, timeout_ms).await?;
         let mut body = Vec::new();
         for row in &std::mem::take(&mut exported.rows) {
             row.write_to(&mut body);

@@ -144,7 +144,7 @@ impl Shard {
     }
 
     /// Processes a shard's queued storage completions, stale-replica notices, messages from this node to
-    /// itself and reads of watches and index queries until none remain.
+    /// itself and reads of watches, exports and index queries until none remain.
     pub(crate) fn run_until_idle(&mut self, cluster: &ClusterState) {
         loop {
             if let Some((peer, since)) = self.cx.stale_replicas.pop_first() {

@@ -56,7 +56,7 @@ impl Now {
 }
 
 /// The ID of a client request, chosen by the I/O layer that drives the replica state machine and valid until
-/// the response is sent. The upper half of the range is reserved for the reads of watches and index queries.
+/// the response is sent. The upper half of the range is reserved for the reads of watches, exports and index queries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ClientRequestId(pub u64);
 

@@ -184,16 +184,11 @@ pub struct LeafDigests {
 }
 
 /// One page of the rows exported from a partition.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ExportPage {
     /// The hash, key and encoded object of each row in this page of a partition export, in sorted order.
     pub rows: Vec<(u64, Key, Bytes)>,
-    /// The keys in this page of an export on which the partition's owners currently disagree. The caller must
-    /// read them with ordinary gets.
-    pub divergent: Vec<(u64, Key)>,
     pub through: ScanBound,
-    /// The number of partition owners that responded to the export request.
-    pub responded: u8,
     /// The owners that did not respond or are not quorum-eligible.
     pub missing: Vec<NodeId>,
 }

@@ -1,12 +1,12 @@
 //! Reads the Merkle leaves and rows of a partition from its owners, for backups and exports.
 
 use gramme_admin::rows::Row;
-use gramme_api::{ClientGet, ClientRequest, ExportPage, ExportSources, LeafDigests, Response, ScanBound};
+use gramme_api::{ClientRequest, ExportPage, ExportSources, LeafDigests, Response, ScanBound};
 use gramme_object::Key;
-use gramme_quorum::{GetError, GetOptions, Quorum};
+use gramme_quorum::GetError;
 use gramme_ring::{NodeId, PartitionId};
 use gramme_runtime::driver::Handle;
-use gramme_runtime::requests::{RequestError, read};
+use gramme_runtime::requests::RequestError;
 
 const SHUTTING_DOWN: RequestError = RequestError::ShuttingDown { is_write: false };
 
@@ -43,28 +43,13 @@ pub(crate) async fn export_rows(
     partition: PartitionId,
     (first, after, last): (Option<u64>, Option<Key>, Option<u64>),
     sources: ExportSources,
-    read_options: &GetOptions,
+    timeout_ms: u32,
 ) -> Result<ExportedRows, RequestError> {
-    let request = ClientRequest::ExportRange {
-        partition,
-        first,
-        last,
-        after,
-        sources,
-        timeout_ms: read_options.timeout_ms,
-    };
+    let request = ClientRequest::ExportRange { partition, first, last, after, sources, timeout_ms };
     let Some(Response::ExportRange(result)) = handle.request(request).await else {
         return Err(SHUTTING_DOWN);
     };
-    let ExportPage { rows, divergent, through, responded, missing } = result.map_err(to_request_error)?;
-    // A write may exist on only one owner, so read from every owner that responded.
-    let r = if missing.is_empty() { Quorum::All } else { Quorum::Count(responded) };
-    let read_options = GetOptions { r, ..read_options.clone() };
-    let mut rows: Vec<Row> = rows.into_iter().map(|(hash, key, object)| Row { hash, key, object }).collect();
-    for (hash, key) in divergent {
-        let found = read(handle, ClientGet::new(key.clone(), read_options.clone())).await?;
-        rows.push(Row { hash, key, object: found.object.to_backup_row() });
-    }
-    rows.sort_by(|a, b| (a.hash, &a.key).cmp(&(b.hash, &b.key)));
+    let ExportPage { rows, through, missing } = result.map_err(to_request_error)?;
+    let rows = rows.into_iter().map(|(hash, key, object)| Row { hash, key, object }).collect();
     Ok(ExportedRows { rows, through, missing })
 }

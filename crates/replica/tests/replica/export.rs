@@ -2,14 +2,14 @@
 
 use bytes::Bytes;
 use gramme_api::{ClientRequest, ExportPage, ExportSources, LeafDigests, Response};
-use gramme_object::{Key, Object, REDIS_TYPE, Sibling};
+use gramme_object::{Key, Object, REDIS_TYPE, ReplyObject, Sibling};
 use gramme_quorum::GetError;
 use gramme_ring::{NodeId, PartitionId};
 use gramme_step::{ClientRequestId, Input, RequestId};
 use gramme_vclock::{Actor, Context, Dot};
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{
-    CompareRangeReply, Leaves, LeavesReply, PartitionLeaves, RangeDigest, ReplicaStatus,
+    CompareRangeReply, Leaves, LeavesReply, PartitionLeaves, RangeDigest, ReadReply, ReplicaStatus,
 };
 
 use crate::harness::*;
@@ -42,6 +42,17 @@ impl Harness {
         let reply =
             CompareRangeReply { last_key: None, header, objects, missing_keys, through, is_corrupt: false };
         self.step(Input::Message { from, id, message: PeerMessage::CompareRangeReply(reply) });
+    }
+
+    /// Answers the get of a divergent key on behalf of both peers.
+    fn reply_to_export_get(&mut self, row: &Bytes) {
+        let id = self.last_id("Read");
+        for from in [B, C] {
+            assert!(self.replies.is_empty(), "the get needs every owner");
+            let object = ReplyObject::new(Object::decode(row).expect("an object").into(), row.clone());
+            let reply = ReadReply::new(header(ReplicaStatus::DoneSynced), object, None);
+            self.step(Input::Message { from, id, message: PeerMessage::ReadReply(reply) });
+        }
     }
 
     /// Returns the Merkle leaves that the local node reports for `partition`.
@@ -87,31 +98,50 @@ fn export_returns_rows_if_all_owners_agree() {
         page.rows.iter().map(|(_, key, object)| (key, object)).collect::<Vec<_>>(),
         [(&row.0, &row.1)]
     );
-    assert!(page.divergent.is_empty() && page.missing.is_empty());
+    assert!(page.missing.is_empty());
 }
 
-/// If owners differ, an export returns only the key. Merging states read at different times could return
+/// If owners differ, an export reads the key again. Merging states read at different times could return
 /// versions that were superseded in between.
 #[test]
-fn export_returns_only_key_if_owners_differ() {
+fn export_reads_key_if_owners_differ() {
     let (mut harness, partition, row) = stored();
     harness.export(partition);
     harness.reply_rows(B, vec![row.clone()], u64::MAX);
     harness.reply_rows(C, Vec::new(), u64::MAX);
+    harness.reply_to_export_get(&row.1);
     let page = harness.take_export_page();
-    assert_eq!((page.rows.len(), &page.divergent[0].1), (0, &row.0));
+    assert_eq!((page.rows.len(), &page.rows[0].1), (1, &row.0));
     // The page ends at the lowest position that any owner reached.
     harness.export(partition);
-    let before = page.divergent[0].0 - 1;
+    let before = page.rows[0].0 - 1;
     harness.reply_rows(B, Vec::new(), before);
     harness.reply_rows(C, vec![row], u64::MAX);
     let page = harness.take_export_page();
-    assert_eq!((page.rows.len(), page.divergent.len(), page.through.hash), (0, 0, before));
+    assert_eq!((page.rows.len(), page.through.hash), (0, before));
+}
+
+#[test]
+fn export_past_its_deadline_ends_at_last_key_read() {
+    let (mut harness, partition, (_, object)) = stored();
+    let keys =
+        (0..).map(|name: u32| Key::new(key().bucket_type(), "other", name.to_string()).expect("a key"));
+    let keys = keys.filter(|key| harness.partition_of(key) == partition).take(2);
+    let rows: Vec<_> = keys.map(|key| (key, object.clone())).collect();
+    harness.export(partition);
+    harness.reply_rows(B, rows.clone(), u64::MAX);
+    harness.now += SECOND / 2;
+    harness.reply_rows(C, rows, u64::MAX);
+    harness.now += SECOND / 2;
+    harness.reply_to_export_get(&object);
+    let page = harness.take_export_page();
+    let [(hash, key, _)] = &page.rows[..] else { panic!("{page:?}") };
+    assert_eq!((page.through.hash, page.through.key.as_ref()), (*hash, Some(key)));
 }
 
 /// A read merges the owners' rows, and thereby finds a value that one of them has purged.
 #[test]
-fn export_returns_only_key_if_owner_has_purged_part_of_crdt() {
+fn export_reads_key_if_owner_has_purged_part_of_crdt() {
     let mut harness = harness(8);
     harness.connect();
     let keys = (0..).map(|name: u32| Key::new(REDIS_TYPE, "0", name.to_string()).expect("a key"));
@@ -128,8 +158,8 @@ fn export_returns_only_key_if_owner_has_purged_part_of_crdt() {
     {
         harness.reply_rows(owner, vec![(key.clone(), object.encode().into())], u64::MAX);
     }
-    let page = harness.take_export_page();
-    assert_eq!((page.rows.len(), page.divergent.len()), (0, 1));
+    assert!(harness.replies.is_empty());
+    assert_eq!(harness.sent.iter().filter(|(.., message)| message.name() == "Read").count(), 3);
 }
 
 #[test]
