@@ -4,9 +4,7 @@
 mod fair_pool;
 mod fair_queue;
 mod throttle;
-mod token_bucket;
 
 pub use fair_pool::{FairPool, Permit};
 pub use fair_queue::FairQueue;
 pub use throttle::{AdaptiveThrottle, ThrottleConfig};
-pub use token_bucket::TokenBucket;

@@ -4,6 +4,7 @@
 
 extern crate alloc;
 
+mod backoff;
 mod extension;
 mod macros;
 mod newer;
@@ -12,14 +13,17 @@ mod node_id;
 pub mod plant;
 mod primitives;
 mod stats;
+mod token_bucket;
 mod version;
 
 use alloc::vec::Vec;
 
+pub use backoff::Backoff;
 use bytes::Bytes;
 pub use newer::NewerFormatError;
 pub use node_id::{NodeId, ParseNodeIdError};
 pub use stats::Metric;
+pub use token_bucket::TokenBucket;
 pub use version::ClusterVersion;
 
 // Re-exported because its types appear in public signatures.

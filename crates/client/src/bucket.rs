@@ -5,6 +5,7 @@ use std::pin::Pin;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
+use gramme_base::Backoff;
 use gramme_object::{
     BucketType, Command, CommandError, Content, EncodedView, Expiry, Key, Reply, Score, Value, VisibleObject,
     WriteOp, limits, parse_integer,
@@ -26,8 +27,7 @@ const JSON: &str = "application/json";
 /// The maximum number of times that an update of a strict key reads the key and tries to write it.
 const MAX_UPDATE_ATTEMPTS: u32 = 32;
 /// The initial and the maximum delay before an update of a strict key starts over.
-const MIN_UPDATE_BACKOFF: Duration = Duration::from_millis(2);
-const MAX_UPDATE_BACKOFF: Duration = Duration::from_millis(200);
+const UPDATE_BACKOFF: Backoff<Duration> = Backoff::new(Duration::from_millis(2), Duration::from_millis(200));
 
 /// The boxed future of an in-flight request.
 pub(crate) type RequestFuture<'a, T> = Pin<Box<dyn Future<Output = Result<T, Error>> + Send + 'a>>;
@@ -623,7 +623,7 @@ impl Put<'_> {
             Action::Put(value) => (put_op(&headers, &value?)?, context),
             Action::Update(mut merge) if key.is_strict() => {
                 let mut attempts = 1;
-                let mut backoff = MIN_UPDATE_BACKOFF;
+                let mut backoff = UPDATE_BACKOFF;
                 loop {
                     let current = read().await?;
                     let tag = current.tag();
@@ -633,9 +633,8 @@ impl Put<'_> {
                         Err(error) if error.is_condition_failed() && attempts < MAX_UPDATE_ATTEMPTS => {}
                         result => return result,
                     }
-                    tokio::time::sleep(backoff.mul_f64(rand::random_range(0.5..1.0))).await;
+                    tokio::time::sleep(backoff.advance().mul_f64(rand::random_range(0.5..1.0))).await;
                     attempts += 1;
-                    backoff = MAX_UPDATE_BACKOFF.min(2 * backoff);
                 }
             }
             Action::Update(mut merge) => {

@@ -14,7 +14,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use bytes::Bytes;
-use gramme_base::{ClusterVersion, NodeId};
+use gramme_base::{Backoff, ClusterVersion, NodeId};
 use gramme_object::Key;
 use gramme_quorum::{GetError, RetryClass};
 use gramme_ring::{Layout, Partitioner};
@@ -37,8 +37,7 @@ use crate::error::{ConnectError, Error};
 /// The time that the client waits beyond the node's timeout, so that the node's response can still arrive.
 const TIMEOUT_GRACE: Duration = Duration::from_millis(250);
 /// The initial and the maximum delay before a request starts over because the nodes or connections were busy.
-const MIN_BUSY_BACKOFF: Duration = Duration::from_millis(10);
-const MAX_BUSY_BACKOFF: Duration = Duration::from_millis(500);
+const BUSY_BACKOFF: Backoff<Duration> = Backoff::new(Duration::from_millis(10), Duration::from_millis(500));
 /// The maximum number of seed nodes that are contacted concurrently.
 const MAX_CONCURRENT_SEEDS: usize = 16;
 /// The default port of a node's `quic_addr`.
@@ -312,7 +311,7 @@ impl Client {
         let mut last_error = "the cluster has no nodes".to_owned();
         let mut replies = Vec::new();
         let mut was_busy = false;
-        let mut backoff = MIN_BUSY_BACKOFF;
+        let mut backoff = BUSY_BACKOFF;
         let result = loop {
             // Release the lock before waiting.
             let action = call.next(&mut self.state().router, self.now());
@@ -345,12 +344,14 @@ impl Client {
                         (result, operation),
                         (RequestResult::Unreachable, _) | (RequestResult::Rejected(_), Operation::Read)
                     );
-                    if !was_busy || !may_restart || Instant::now() + backoff + TIMEOUT_GRACE >= deadline {
+                    if !was_busy
+                        || !may_restart
+                        || Instant::now() + backoff.delay() + TIMEOUT_GRACE >= deadline
+                    {
                         break result;
                     }
-                    tokio::time::sleep(backoff.mul_f64(rand::random_range(0.5..1.0))).await;
+                    tokio::time::sleep(backoff.advance().mul_f64(rand::random_range(0.5..1.0))).await;
                     was_busy = false;
-                    backoff = MAX_BUSY_BACKOFF.min(2 * backoff);
                     call = RequestState::new(operation, self.route_request(key, depends_on_value));
                     replies.clear();
                 }

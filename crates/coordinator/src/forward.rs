@@ -22,7 +22,7 @@
 //! one node are therefore ordered correctly even if different owners coordinate them.
 
 use gramme_api::HashedKey;
-use gramme_base::{debug_panic, planted};
+use gramme_base::{Backoff, debug_panic, planted};
 use gramme_cluster::{ClusterState, Path};
 use gramme_object::{Key, Timestamp};
 use gramme_quorum::{Interruption, PutError, QuorumNotMet, ReplicaError, ReplicaPosition};
@@ -41,9 +41,8 @@ use crate::{Coordinator, failed_at};
 /// The time within which an owner must apply a forwarded put, in microseconds. An owner that responds too late
 /// gets a second attempt with all the remaining time.
 const START_WINDOW_US: u64 = 1_000_000;
-/// The first delay before a waiting put is routed again, in microseconds. It doubles with each further one.
-const FIRST_BACKOFF_US: u64 = 500;
-const MAX_BACKOFF_US: u64 = 32_000;
+/// The delay before a waiting put is routed again, in microseconds.
+const BACKOFF_US: Backoff<u64> = Backoff::new(500, 32_000);
 /// The step by which the delay grows each time a put's coordinator is overloaded, in microseconds.
 const OVERLOAD_BACKOFF_STEP_US: u64 = 25_000;
 
@@ -64,7 +63,7 @@ pub(crate) struct PendingForward {
     attempts: u32,
     /// The time within which the next owner must apply the put, in microseconds.
     window_us: u64,
-    backoff_us: u64,
+    backoff_us: Backoff<u64>,
     overload_backoff_us: u64,
     /// The other node that was the last to reject the put because of overload.
     overloaded_owner: Option<NodeId>,
@@ -103,7 +102,7 @@ impl PendingForward {
             stage: Stage::Waiting(Instant(0)),
             attempts: 0,
             window_us: START_WINDOW_US,
-            backoff_us: FIRST_BACKOFF_US,
+            backoff_us: BACKOFF_US,
             overload_backoff_us: 0,
             overloaded_owner: None,
         }
@@ -159,7 +158,7 @@ impl Entry<PendingForward> {
         let timestamp = cx.hybrid_clock.latest(&put.key);
         let mut skipped = self.skipped.clone();
         // If several links are broken, the owner may keep deferring to one that this node cannot reach at all.
-        if self.backoff_us == MAX_BACKOFF_US {
+        if self.backoff_us.is_at_max() {
             let owners = cluster.map.all_owners(self.hashed_key.partition);
             let is_lost = |other: &NodeId| cluster.coordination.route(*other).path == Path::None;
             skipped.extend(owners.filter(is_lost).filter(|other| ![owner, cx.local_id()].contains(other)));
@@ -252,13 +251,12 @@ impl Coordinator {
     /// Routes a put again after a delay, or fails it if that would be too late. `owner` is the reason for the delay.
     fn wait_for_coordinator(&mut self, cx: &mut StepContext, id: RequestId, owner: NodeId) {
         let Some(forward) = self.forwards.get_mut(id) else { return debug_panic!("the put has ended") };
-        if forward.remaining_us(cx) <= 2 * forward.backoff_us {
+        if forward.remaining_us(cx) <= 2 * forward.backoff_us.delay() {
             return self.complete_forward(cx, id, Err(not_coordinator(owner)));
         }
-        cx.stats.puts_awaited_coordinator += u64::from(forward.backoff_us == FIRST_BACKOFF_US);
-        let at = cx.now.monotonic + forward.backoff_us;
+        cx.stats.puts_awaited_coordinator += u64::from(forward.backoff_us == BACKOFF_US);
+        let at = cx.now.monotonic + forward.backoff_us.advance();
         forward.stage = Stage::Waiting(at);
-        forward.backoff_us = MAX_BACKOFF_US.min(2 * forward.backoff_us);
         cx.timers.set(at, Timer::Forward(id));
     }
 

@@ -7,7 +7,7 @@
 
 use bytes::Bytes;
 use gramme_api::{BucketProperties, ClientGet, GetResult, HashedKey, Response};
-use gramme_base::debug_panic;
+use gramme_base::{Backoff, debug_panic};
 use gramme_cluster::{ClusterState, QuorumSpec};
 use gramme_gossip::MemberState;
 use gramme_object::{Excerpt, Key, Object, Projection, ReadObject, limits};
@@ -32,9 +32,8 @@ use crate::table::{Entry, Request};
 const READ_REPAIR_TTL_US: u64 = 5_000_000;
 /// The age up to which a read repair assumes that a write to a patched collection is in flight, in milliseconds.
 const WRITE_IN_FLIGHT_MS: u64 = 150;
-/// The initial backoff before a get is retried because its session guarantee was not met, in microseconds.
-const SESSION_MIN_BACKOFF_US: u64 = 20_000;
-const SESSION_MAX_BACKOFF_US: u64 = 1_000_000;
+/// The backoff before a get is retried because its session guarantee was not met, in microseconds.
+const SESSION_BACKOFF_US: Backoff<u64> = Backoff::new(20_000, 1_000_000);
 /// The longest wait for a large value from one replica before requesting it from another, in microseconds.
 const VALUE_TIMEOUT_US: u64 = 25_000;
 /// The maximum number of fallback nodes that a get additionally queries for versions that the client's
@@ -138,7 +137,7 @@ pub(crate) struct PendingGet {
     /// Whether the get has also queried the fallback nodes that may hold hints.
     includes_fallbacks: bool,
     /// The backoff before the get is retried to meet its session guarantee, in microseconds.
-    backoff_us: u64,
+    backoff_us: Backoff<u64>,
     pub(crate) fsm: GetFsm,
     decoder: ReadReplyDecoder,
     /// For a range query, the key range to read instead of a single key, and the rows from each replica.
@@ -246,7 +245,7 @@ impl Coordinator {
         let mut fsm = new_get_fsm(local.cluster, hashed_key.partition, r, pr);
         fsm.set_projection(projection);
         let includes_fallbacks = false;
-        let backoff_us = SESSION_MIN_BACKOFF_US;
+        let backoff_us = SESSION_BACKOFF_US;
         let get = PendingGet {
             requester,
             hashed_key,
@@ -385,8 +384,7 @@ impl Coordinator {
             observers.extend(candidates.filter(|&node| get.fsm.add_observer(node)));
         }
         if observers.is_empty() {
-            let at = local.cx.now.monotonic + get.backoff_us;
-            get.backoff_us = (get.backoff_us * 2).min(SESSION_MAX_BACKOFF_US);
+            let at = local.cx.now.monotonic + get.backoff_us.advance();
             return local.cx.timers.set(at.min(get.deadline()), Timer::GetRetry(id));
         }
         local.cx.stats.gets_second_round += 1;

@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
 use gramme_api::{ClientGet, GetResult, HashedKey, Response};
-use gramme_base::{debug_panic, planted};
+use gramme_base::{Backoff, debug_panic, planted};
 use gramme_cluster::QuorumSpec;
 use gramme_gossip::MemberState;
 use gramme_object::{Ballot, CrdtOutcome, Key, Mutation, Rank, WriteOp};
@@ -36,8 +36,7 @@ use crate::table::{Entry, Request, RequestTable};
 use crate::{Coordinator, failed_at};
 
 /// The longest wait after an operation's first conflict, in microseconds. It doubles with each further one.
-const FIRST_BACKOFF_US: u64 = 4_000;
-const MAX_BACKOFF_US: u64 = 250_000;
+const BACKOFF_US: Backoff<u64> = Backoff::new(4_000, 250_000);
 /// The number of rewrites for garbage collection that run at a time, apart from those that writes pay for.
 const BACKGROUND_REWRITES: usize = 32;
 /// The number of waiting rewrites that each write starts. A write leaves at most one key to rewrite, so a backlog
@@ -105,7 +104,7 @@ struct Proposal {
     writes: Vec<(Rank, PutOutput)>,
     /// Whether an owner has rejected the current ballot, so that a retry is scheduled.
     is_preempted: bool,
-    backoff_us: u64,
+    backoff_us: Backoff<u64>,
 }
 
 impl Request for Proposal {
@@ -486,7 +485,7 @@ impl Coordinator {
             failed: Vec::new(),
             writes: Vec::new(),
             is_preempted: false,
-            backoff_us: FIRST_BACKOFF_US,
+            backoff_us: BACKOFF_US,
         };
         let id = self.proposals.running.insert(local.cx, deadline, memory, proposal).id();
         self.on_proposal(local, id, ProposalEvent::Started);
@@ -578,10 +577,9 @@ impl Coordinator {
             return;
         };
         cx.stats.strict_conflicts += 1;
-        let retry_at = cx.now.monotonic + cx.random() % proposal.backoff_us;
+        let retry_at = cx.now.monotonic + cx.random() % proposal.backoff_us.advance();
         cx.timers.set(retry_at.min(proposal.deadline()), Timer::Strict(id));
         proposal.is_preempted = true;
-        proposal.backoff_us = MAX_BACKOFF_US.min(2 * proposal.backoff_us);
     }
 
     /// Fails an operation at its deadline, or retries it after a conflict or the failure of the write that it awaited.

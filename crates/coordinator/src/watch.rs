@@ -17,7 +17,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use gramme_admission::Permit;
 use gramme_api::{ClientGet, ClientWatch, MAX_WAIT_MS, Response};
-use gramme_base::{debug_panic, planted};
+use gramme_base::{Backoff, debug_panic, planted};
 use gramme_gossip::MemberState;
 use gramme_object::{ETag, Key};
 use gramme_quorum::{GetError, GetOptions, ReplicaError};
@@ -40,8 +40,8 @@ const JITTER_US: u64 = 750_000;
 /// The interval to which the start of a periodic read is rounded down, in microseconds. Reads that start together
 /// share wake-ups and packets.
 const GRID_US: u64 = 250_000;
-/// The maximum delay after a read that failed because of overload, in microseconds.
-const MAX_BACKOFF_US: u64 = 1_000_000;
+/// The delay after a read that failed because of overload, in microseconds.
+const BACKOFF_US: Backoff<u64> = Backoff::new(2 * MIN_INTERVAL_US, 1_000_000);
 /// The maximum duration of a read, in milliseconds. A longer timeout is spread over several reads, so that a lost
 /// message cannot delay the periodic read, and an abandoned read ends soon.
 const MAX_READ_MS: u32 = 9_000;
@@ -94,7 +94,7 @@ struct Group {
     /// The earliest time at which the next read may start.
     not_before: Instant,
     /// The current backoff after overload, in microseconds.
-    backoff_us: u64,
+    backoff_us: Backoff<u64>,
     /// The part of the timeout that reads have used up by reaching [`MAX_READ_MS`], in milliseconds.
     spent_ms: u32,
     /// The size of the last successful result, in bytes.
@@ -259,7 +259,7 @@ impl Group {
             reads: 0,
             read_at: Instant(0),
             not_before: Instant(0),
-            backoff_us: 0,
+            backoff_us: BACKOFF_US,
             spent_ms: 0,
             result_bytes: 0,
             error: None,
@@ -289,10 +289,10 @@ impl Group {
         self.spent_ms = 0;
         let is_overload = self.error.as_ref().is_some_and(involves_overload);
         if is_overload {
-            self.backoff_us = (2 * self.backoff_us).clamp(2 * MIN_INTERVAL_US, MAX_BACKOFF_US);
-            self.not_before = now + (self.backoff_us - local.cx.random() % (self.backoff_us / 2));
+            let delay_us = self.backoff_us.advance();
+            self.not_before = now + (delay_us - local.cx.random() % (delay_us / 2));
         } else {
-            self.backoff_us = 0;
+            self.backoff_us = BACKOFF_US;
         }
         let bytes = result_bytes(response);
         if self.error.is_none() {

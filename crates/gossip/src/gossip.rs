@@ -9,7 +9,7 @@ use crate::detector::FailureDetector;
 use crate::io::{Config, Effect, Input, MemberState};
 use crate::message::Message;
 use crate::record::{MemberRecord, NodeMetadata};
-use crate::sync::{self, TokenBucket};
+use crate::sync::{self, SendBudget};
 use crate::table::{MemberTable, Selection};
 
 /// The inverse of the fraction of gossip rounds that target a member marked down instead of a live one.
@@ -38,7 +38,7 @@ pub struct Gossip {
     config: Config,
     table: MemberTable,
     detector: FailureDetector,
-    budget: TokenBucket,
+    budget: SendBudget,
     rng: StdRng,
     next_round: u64,
     /// The addresses and metadata that this node has published through gossip since it last started.
@@ -58,7 +58,7 @@ impl Gossip {
             stats.rejected += u64::from(!table.can_accept(record));
             table.merge(record);
         }
-        let budget = TokenBucket::new(&config);
+        let budget = SendBudget::new(&config);
         let detector = FailureDetector::new(config.clone(), rng.random::<u32>().into());
         Self { config, table, detector, budget, rng, next_round: 0, published: None, stats }
     }

@@ -7,7 +7,7 @@
 
 use std::collections::BTreeMap;
 
-use gramme_base::{Codec, NodeId};
+use gramme_base::{Codec, NodeId, TokenBucket};
 use rand::seq::SliceRandom;
 use rand::{Rng, RngExt};
 
@@ -24,50 +24,38 @@ const MESSAGE_OVERHEAD_BYTES: usize = 32;
 /// member tables is computed.
 const MIN_RESPONSE_BYTES: usize = 1_024;
 
-/// A rate limiter for outgoing bytes. Tokens are millionths of a byte, so that short intervals do not round
-/// down to zero.
+/// The limits on the rate and the size of outgoing messages.
 #[derive(Debug)]
-pub(crate) struct TokenBucket {
-    bytes_per_second: u64,
+pub(crate) struct SendBudget {
+    tokens: TokenBucket,
     /// The size limit of one gossip message, in bytes.
     max_message_bytes: u64,
-    tokens: u64,
-    refilled_at: u64,
 }
 
-const MICROBYTES_PER_BYTE: u64 = 1_000_000;
-
-impl TokenBucket {
+impl SendBudget {
     pub(crate) fn new(config: &Config) -> Self {
         // The bucket must be able to hold the largest record.
         let bytes_per_second = u64::from(config.bytes_per_second).max(MAX_RECORD_BYTES as u64);
         Self {
-            bytes_per_second,
+            tokens: TokenBucket::new(bytes_per_second),
             max_message_bytes: config.max_message_bytes as u64,
-            tokens: bytes_per_second * MICROBYTES_PER_BYTE,
-            refilled_at: 0,
         }
     }
 
     /// Adds tokens for the time elapsed until `now`, up to one second's worth.
     pub(crate) fn refill(&mut self, now: u64) {
-        let elapsed = now.saturating_sub(self.refilled_at).min(1_000_000);
-        self.tokens =
-            (self.tokens + elapsed * self.bytes_per_second).min(self.bytes_per_second * MICROBYTES_PER_BYTE);
-        self.refilled_at = now;
+        self.tokens.refill(now);
     }
 
     /// Tries to take the tokens for an outgoing gossip message's size from the rate limiter. Returns `false`
     /// if there are not enough tokens.
     pub(crate) fn try_consume(&mut self, message: &Message) -> bool {
-        let rest = self.tokens.checked_sub(message.size() as u64 * MICROBYTES_PER_BYTE);
-        self.tokens = rest.unwrap_or(self.tokens);
-        rest.is_some()
+        self.tokens.try_consume(message.size() as u64)
     }
 
     /// Returns the maximum size that the rate limit allows for the next gossip message, in bytes.
     fn available_bytes(&self) -> usize {
-        (self.tokens / MICROBYTES_PER_BYTE).min(self.max_message_bytes) as usize
+        self.tokens.available().min(self.max_message_bytes) as usize
     }
 
     /// Returns `true` if the gossip rate limit currently allows enough bytes for a response of the minimum
@@ -87,7 +75,7 @@ pub(crate) fn on_root(table: &MemberTable, root: u64) -> Option<Message> {
 /// as the rate limit allows.
 pub(crate) fn on_buckets(
     table: &MemberTable,
-    budget: &TokenBucket,
+    budget: &SendBudget,
     theirs: &[u64],
     rng: &mut impl Rng,
 ) -> Option<Message> {
@@ -138,7 +126,7 @@ fn partial_digest(index: usize, all: &[(NodeId, u64)], max_records: usize, rng: 
 /// and a request for the peer's versions.
 pub(crate) fn on_digest(
     table: &MemberTable,
-    budget: &TokenBucket,
+    budget: &SendBudget,
     selection: Selection,
     theirs: &[(NodeId, u64)],
     rng: &mut impl Rng,
@@ -158,7 +146,7 @@ pub(crate) fn on_digest(
 /// Responds to a request for member records.
 pub(crate) fn on_wants(
     table: &MemberTable,
-    budget: &TokenBucket,
+    budget: &SendBudget,
     wants: &[NodeId],
     rng: &mut impl Rng,
 ) -> Option<Message> {

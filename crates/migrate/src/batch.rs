@@ -10,7 +10,7 @@ use std::sync::atomic::Ordering;
 
 use redis::{Pipeline, Value};
 
-use crate::connection::{Backoff, Connection, Failure, describe, first_error, integer};
+use crate::connection::{Connection, Failure, Retries, describe, first_error, integer};
 use crate::key::{Contents, Kind, SizeLimits, name_obstacle};
 use crate::migration::{Migration, Outcome};
 
@@ -58,14 +58,14 @@ impl<'a> Copier<'a> {
         let check =
             |name: &Vec<u8>| name_obstacle(database, name).filter(|_| is_limited).map(Outcome::Skipped);
         let mut batch = Batch { database, names, outcomes: names.iter().map(check).collect() };
-        let mut backoff = Backoff::default();
+        let mut retries = Retries::default();
         let mut finished = 0;
         while let Err(failure) = self.attempt(&mut batch) {
             let count = batch.outcomes.iter().flatten().count();
             if std::mem::replace(&mut finished, count) < count {
-                backoff = Backoff::default();
+                retries = Retries::default();
             }
-            backoff.wait(failure)?;
+            retries.wait(failure)?;
         }
         Ok(batch.outcomes.into_iter().flatten().collect())
     }

@@ -5,6 +5,7 @@
 use std::time::{Duration, Instant};
 
 use anyhow::anyhow;
+use gramme_base::Backoff;
 use redis::{Pipeline, RedisError, RedisResult, ServerError, Value, cmd};
 
 use crate::server::Server;
@@ -13,8 +14,7 @@ use crate::state::State;
 
 /// The time for which transient errors are retried without any progress.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
-const FIRST_RETRY_DELAY: Duration = Duration::from_millis(20);
-const MAX_RETRY_DELAY: Duration = Duration::from_secs(1);
+const RETRY_BACKOFF: Backoff<Duration> = Backoff::new(Duration::from_millis(20), Duration::from_secs(1));
 /// The error codes after which a retry can succeed. `WRONGTYPE` means that a key has just changed its type.
 const TRANSIENT_CODES: [&str; 6] = ["TRYAGAIN", "UNAVAILABLE", "LOADING", "BUSY", "MASTERDOWN", "WRONGTYPE"];
 
@@ -101,25 +101,24 @@ fn is_transient(error: &RedisError) -> bool {
     }
 }
 
-/// The exponential backoff of a step that has failed.
+/// The retries of a step that has failed.
 #[derive(Default)]
-pub(crate) struct Backoff {
-    /// The time of the first failure, and the previous delay.
-    state: Option<(Instant, Duration)>,
+pub(crate) struct Retries {
+    /// The time of the first failure, and the next delay.
+    state: Option<(Instant, Backoff<Duration>)>,
 }
 
-impl Backoff {
+impl Retries {
     /// Waits before a retry. Returns an error if the failure is fatal or has lasted too long.
     pub(crate) fn wait(&mut self, failure: Failure) -> anyhow::Result<()> {
-        let (since, delay) = self.state.get_or_insert_with(|| (Instant::now(), FIRST_RETRY_DELAY));
+        let (since, backoff) = self.state.get_or_insert_with(|| (Instant::now(), RETRY_BACKOFF));
         match failure {
             Failure::Fatal(error) => Err(error),
             Failure::Transient(message) if since.elapsed() > RETRY_TIMEOUT => {
                 Err(anyhow!("{message} (retried for {} seconds)", RETRY_TIMEOUT.as_secs()))
             }
             Failure::Transient(_) => {
-                std::thread::sleep(*delay);
-                *delay = (*delay * 2).min(MAX_RETRY_DELAY);
+                std::thread::sleep(backoff.advance());
                 Ok(())
             }
         }

@@ -17,7 +17,7 @@ use parking_lot::Mutex;
 use redis::{Pipeline, Value};
 
 use crate::batch::Copier;
-use crate::connection::{Backoff, Connection, Failure, strings};
+use crate::connection::{Connection, Failure, Retries, strings};
 use crate::key::Kind;
 use crate::server::Server;
 use crate::state::{Database, Role, State};
@@ -225,12 +225,12 @@ impl<'a> Migration<'a> {
         for &Database { number: database, .. } in databases {
             let mut cursor = b"0".to_vec();
             loop {
-                let mut backoff = Backoff::default();
+                let mut retries = Retries::default();
                 let (next, names) = loop {
                     match scan_page(&mut source, database, &cursor) {
                         Ok(page) => break page,
                         Err(failure) => {
-                            backoff
+                            retries
                                 .wait(failure)
                                 .with_context(|| format!("cannot scan database {database}"))?;
                         }

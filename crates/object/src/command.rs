@@ -198,6 +198,15 @@ gramme_base::enums! {
     }
 }
 
+/// The attributes of a command. The methods of [`Command`] with the same names describe them.
+struct Attributes {
+    kind: Option<Kind>,
+    returns_string: bool,
+    overwrites: bool,
+    is_additive: bool,
+    can_grow: bool,
+}
+
 impl Command {
     /// Creates a CRDT command that unconditionally replaces the key's value with a string.
     #[must_use]
@@ -281,170 +290,88 @@ impl Command {
         }
     }
 
-    /// Returns `true` if the command replies with data from the key, which may be large.
-    #[must_use]
-    pub const fn returns_string(&self) -> bool {
+    // Inlining lets each accessor compute only the attribute that it returns.
+    #[inline(always)]
+    const fn attributes(&self) -> Attributes {
+        const ANY: Attributes = Attributes {
+            kind: None,
+            returns_string: false,
+            overwrites: false,
+            is_additive: false,
+            can_grow: false,
+        };
+        const STRING: Attributes = Attributes { kind: Some(Kind::String), ..ANY };
+        const HASH: Attributes = Attributes { kind: Some(Kind::Hash), ..ANY };
+        const SET: Attributes = Attributes { kind: Some(Kind::Set), ..ANY };
+        const SORTED_SET: Attributes = Attributes { kind: Some(Kind::SortedSet), ..ANY };
+
         match self {
-            Self::Set { return_previous, .. } | Self::SetIfEqual { return_previous, .. } => *return_previous,
-            Self::GetDel | Self::GetEx(_) | Self::PopMembers { .. } | Self::PopScores { .. } => true,
-            Self::Delete
-            | Self::Expire { .. }
-            | Self::Increment { .. }
-            | Self::SetFields(_)
-            | Self::SetFieldIfAbsent(..)
-            | Self::RemoveFields(_)
-            | Self::AddMembers(_)
-            | Self::RemoveMembers(_)
+            Self::Delete | Self::Expire { .. } | Self::Script(_) | Self::TestNext => ANY,
+            Self::Set { return_previous: false, expiry, if_exists, content: _ } => {
+                Attributes { overwrites: expiry.is_some() && if_exists.is_none(), ..ANY }
+            }
+            Self::Set { return_previous: true, .. } | Self::GetDel | Self::GetEx(_) => {
+                Attributes { returns_string: true, ..STRING }
+            }
+            Self::SetIfEqual { return_previous, .. } => {
+                Attributes { returns_string: *return_previous, ..STRING }
+            }
+            Self::Increment { field: None, .. } => Attributes { is_additive: true, ..STRING },
+            Self::IncrementFloat { field: None, .. }
             | Self::DeleteIfEqual(_)
             | Self::Append(_)
             | Self::SetRange { .. }
-            | Self::IncrementFloat { .. }
-            | Self::SetScores { .. }
-            | Self::IncrementScore { .. }
-            | Self::RemoveScores(_)
-            | Self::RemoveScoreRange(_)
             | Self::BitFields(_)
             | Self::AddToHyperLogLog(_)
-            | Self::MergeHyperLogLog(_)
-            | Self::Script(_)
-            | Self::TestNext => false,
+            | Self::MergeHyperLogLog(_) => STRING,
+            Self::Increment { field: Some(_), .. } | Self::SetFields(_) => {
+                Attributes { is_additive: true, can_grow: true, ..HASH }
+            }
+            Self::IncrementFloat { field: Some(_), .. } | Self::SetFieldIfAbsent(..) => {
+                Attributes { can_grow: true, ..HASH }
+            }
+            Self::RemoveFields(_) => HASH,
+            Self::AddMembers(_) => Attributes { is_additive: true, can_grow: true, ..SET },
+            Self::RemoveMembers(_) => SET,
+            Self::PopMembers { .. } => Attributes { returns_string: true, ..SET },
+            Self::SetScores { condition, .. } | Self::IncrementScore { condition, .. } => Attributes {
+                is_additive: condition.if_exists.is_none() && condition.if_greater.is_none(),
+                can_grow: true,
+                ..SORTED_SET
+            },
+            Self::RemoveScores(_) | Self::RemoveScoreRange(_) => SORTED_SET,
+            Self::PopScores { .. } => Attributes { returns_string: true, ..SORTED_SET },
         }
+    }
+
+    /// Returns `true` if the command replies with data from the key, which may be large.
+    #[must_use]
+    #[inline]
+    pub const fn returns_string(&self) -> bool {
+        self.attributes().returns_string
     }
 
     /// Returns `true` if the command replaces the key, and neither its effect nor its reply depends on the
     /// current value.
     pub(crate) const fn overwrites(&self) -> bool {
-        match self {
-            Self::Set { expiry, if_exists, return_previous, content: _ } => {
-                expiry.is_some() && if_exists.is_none() && !*return_previous
-            }
-            Self::Delete
-            | Self::GetDel
-            | Self::Expire { .. }
-            | Self::GetEx(_)
-            | Self::Increment { .. }
-            | Self::SetFields(_)
-            | Self::SetFieldIfAbsent(..)
-            | Self::RemoveFields(_)
-            | Self::AddMembers(_)
-            | Self::RemoveMembers(_)
-            | Self::SetIfEqual { .. }
-            | Self::DeleteIfEqual(_)
-            | Self::Append(_)
-            | Self::SetRange { .. }
-            | Self::IncrementFloat { .. }
-            | Self::PopMembers { .. }
-            | Self::SetScores { .. }
-            | Self::IncrementScore { .. }
-            | Self::RemoveScores(_)
-            | Self::RemoveScoreRange(_)
-            | Self::PopScores { .. }
-            | Self::BitFields(_)
-            | Self::AddToHyperLogLog(_)
-            | Self::MergeHyperLogLog(_)
-            | Self::Script(_)
-            | Self::TestNext => false,
-        }
+        self.attributes().overwrites
     }
 
     /// Returns `true` if the command only adds to the key, so that it can merge with writes that it has not
     /// observed.
     pub(crate) const fn is_additive(&self) -> bool {
-        match self {
-            Self::SetScores { condition, .. } | Self::IncrementScore { condition, .. } => {
-                condition.if_exists.is_none() && condition.if_greater.is_none()
-            }
-            Self::Increment { .. } | Self::SetFields(_) | Self::AddMembers(_) => true,
-            Self::Set { .. }
-            | Self::Delete
-            | Self::GetDel
-            | Self::Expire { .. }
-            | Self::GetEx(_)
-            | Self::SetFieldIfAbsent(..)
-            | Self::RemoveFields(_)
-            | Self::RemoveMembers(_)
-            | Self::SetIfEqual { .. }
-            | Self::DeleteIfEqual(_)
-            | Self::Append(_)
-            | Self::SetRange { .. }
-            | Self::IncrementFloat { .. }
-            | Self::PopMembers { .. }
-            | Self::RemoveScores(_)
-            | Self::RemoveScoreRange(_)
-            | Self::PopScores { .. }
-            | Self::BitFields(_)
-            | Self::AddToHyperLogLog(_)
-            | Self::MergeHyperLogLog(_)
-            | Self::Script(_)
-            | Self::TestNext => false,
-        }
+        self.attributes().is_additive
     }
 
     /// Returns `true` if the command can make a hash, set or sorted set larger.
     pub(crate) const fn can_grow(&self) -> bool {
-        match self {
-            Self::Increment { field, .. } | Self::IncrementFloat { field, .. } => field.is_some(),
-            Self::SetFields(_)
-            | Self::SetFieldIfAbsent(..)
-            | Self::AddMembers(_)
-            | Self::SetScores { .. }
-            | Self::IncrementScore { .. } => true,
-            Self::Set { .. }
-            | Self::Delete
-            | Self::GetDel
-            | Self::Expire { .. }
-            | Self::GetEx(_)
-            | Self::RemoveFields(_)
-            | Self::RemoveMembers(_)
-            | Self::SetIfEqual { .. }
-            | Self::DeleteIfEqual(_)
-            | Self::Append(_)
-            | Self::SetRange { .. }
-            | Self::PopMembers { .. }
-            | Self::RemoveScores(_)
-            | Self::RemoveScoreRange(_)
-            | Self::PopScores { .. }
-            | Self::BitFields(_)
-            | Self::AddToHyperLogLog(_)
-            | Self::MergeHyperLogLog(_)
-            | Self::Script(_)
-            | Self::TestNext => false,
-        }
+        self.attributes().can_grow
     }
 
     /// Returns the data type that the CRDT command requires, or `None` if it accepts
     /// any type.
     pub(crate) const fn kind(&self) -> Option<Kind> {
-        match self {
-            Self::Set { return_previous: false, .. }
-            | Self::Delete
-            | Self::Expire { .. }
-            | Self::Script(_)
-            | Self::TestNext => None,
-            Self::Set { .. }
-            | Self::GetDel
-            | Self::GetEx(_)
-            | Self::Increment { field: None, .. }
-            | Self::SetIfEqual { .. }
-            | Self::DeleteIfEqual(_)
-            | Self::Append(_)
-            | Self::SetRange { .. }
-            | Self::BitFields(_)
-            | Self::AddToHyperLogLog(_)
-            | Self::MergeHyperLogLog(_)
-            | Self::IncrementFloat { field: None, .. } => Some(Kind::String),
-            Self::Increment { .. }
-            | Self::IncrementFloat { .. }
-            | Self::SetFields(_)
-            | Self::SetFieldIfAbsent(..)
-            | Self::RemoveFields(_) => Some(Kind::Hash),
-            Self::AddMembers(_) | Self::RemoveMembers(_) | Self::PopMembers { .. } => Some(Kind::Set),
-            Self::SetScores { .. }
-            | Self::IncrementScore { .. }
-            | Self::RemoveScores(_)
-            | Self::RemoveScoreRange(_)
-            | Self::PopScores { .. } => Some(Kind::SortedSet),
-        }
+        self.attributes().kind
     }
 }
 

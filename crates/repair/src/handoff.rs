@@ -23,9 +23,8 @@ use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 
 use bytes::Bytes;
-use gramme_admission::TokenBucket;
 use gramme_api::{HashedKey, Namespace};
-use gramme_base::{debug_panic, planted};
+use gramme_base::{TokenBucket, debug_panic, planted};
 use gramme_gossip::MemberState;
 use gramme_ring::NodeId;
 use gramme_shard::{ShardContext, request_header};

@@ -27,8 +27,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use gramme_admission::TokenBucket;
 use gramme_api::{HashedKey, ScrubProgress, digest_of};
+use gramme_base::TokenBucket;
 use gramme_merkle::Leaf;
 use gramme_object::{Object, limits};
 use gramme_ring::PartitionId;

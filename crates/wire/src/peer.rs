@@ -520,162 +520,101 @@ message_enum! {
     }
 }
 
+/// The attributes that determine how a message is sent and dispatched.
+struct Attributes<'a> {
+    class: TrafficClass,
+    role: Role<'a>,
+}
+
+enum TrafficClass {
+    Control,
+    Foreground,
+    Background,
+    PubSub,
+}
+
+enum Role<'a> {
+    /// A request without a header, or a notification.
+    Request,
+    /// A reply without a header.
+    Reply,
+    ReplicaRequest(&'a RequestHeader),
+    ReplicaReply(&'a ReplyHeader),
+}
+
 impl PeerMessage {
+    // Inlining lets each accessor compute only the attribute that it returns.
+    #[inline(always)]
+    const fn attributes(&self) -> Attributes<'_> {
+        use Role::{ReplicaReply, ReplicaRequest, Reply, Request};
+        use TrafficClass::{Background, Control, Foreground, PubSub};
+
+        let (class, role) = match self {
+            Self::Heartbeat(_) | Self::DuplicateIdentity(_) | Self::Gossip(_) | Self::Coordination(_) => {
+                (Control, Request)
+            }
+            Self::GetLayout(_)
+            | Self::NewLayout(_)
+            | Self::LayoutDeltas(_)
+            | Self::Paxos(_)
+            | Self::GetProgress(_) => (Control, Request),
+            Self::Progress(_) => (Control, Reply),
+            Self::Read(request) => (Foreground, ReplicaRequest(&request.header)),
+            Self::ReadReply(reply) => (Foreground, ReplicaReply(&reply.header)),
+            Self::Write(request) => (Foreground, ReplicaRequest(&request.header)),
+            Self::WriteReply(reply) => (Foreground, ReplicaReply(&reply.header)),
+            Self::Forward(request) => (Foreground, ReplicaRequest(&request.header)),
+            Self::ForwardReply(reply) => (Foreground, ReplicaReply(&reply.header)),
+            Self::Strict(request) => (Foreground, ReplicaRequest(&request.header)),
+            Self::StrictReply(reply) => (Foreground, ReplicaReply(&reply.header)),
+            Self::ListKeys(request) => (Foreground, ReplicaRequest(&request.header)),
+            Self::ListKeysReply(reply) => (Foreground, ReplicaReply(&reply.header)),
+            Self::ReadDigests(_)
+            | Self::ScanIndex(_)
+            | Self::Properties(_)
+            | Self::Watch(_)
+            | Self::Changed(_)
+            | Self::Probe(_) => (Foreground, Request),
+            Self::ReadDigestsReply(_)
+            | Self::ScanIndexReply(_)
+            | Self::PropertiesReply(_)
+            | Self::Unsupported(_) => (Foreground, Reply),
+            Self::Repair(request) => (Background, ReplicaRequest(&request.header)),
+            Self::Hint(request) => (Background, ReplicaRequest(&request.header)),
+            Self::HintReply(reply) => (Foreground, ReplicaReply(&reply.header)),
+            Self::CompareRange(request) => (Background, ReplicaRequest(&request.header)),
+            Self::CompareRangeReply(reply) => (Background, ReplicaReply(&reply.header)),
+            Self::RetireActors(request) => (Background, ReplicaRequest(&request.header)),
+            Self::RetireActorsReply(reply) => (Background, ReplicaReply(&reply.header)),
+            Self::Drain(request) => (Background, ReplicaRequest(&request.header)),
+            Self::DrainReply(reply) => (Background, ReplicaReply(&reply.header)),
+            Self::Roots(_) | Self::Leaves(_) => (Background, Request),
+            Self::RootsReply(_) | Self::LeavesReply(_) => (Background, Reply),
+            Self::Publish(_) | Self::CountSubscribers(_) => (PubSub, Request),
+            Self::CountSubscribersReply(_) => (PubSub, Reply),
+        };
+        Attributes { class, role }
+    }
+
     /// Returns the request header if this message is a request to a replica.
     #[must_use]
+    #[inline]
     pub const fn request_header(&self) -> Option<&RequestHeader> {
-        match self {
-            Self::Forward(forward) => Some(&forward.header),
-            Self::Strict(request) => Some(&request.header),
-            Self::Read(Read { header, .. })
-            | Self::Write(Write { header, .. })
-            | Self::Repair(Repair { header, .. })
-            | Self::ListKeys(ListKeys { header, .. })
-            | Self::Hint(Hint { header, .. })
-            | Self::CompareRange(CompareRange { header, .. })
-            | Self::RetireActors(RetireActors { header, .. })
-            | Self::Drain(Drain { header, .. }) => Some(header),
-            Self::Heartbeat(_)
-            | Self::ReadDigests(_)
-            | Self::ScanIndex(_)
-            | Self::ReadDigestsReply(_)
-            | Self::ScanIndexReply(_)
-            | Self::ReadReply(_)
-            | Self::WriteReply(_)
-            | Self::ForwardReply(_)
-            | Self::Properties(_)
-            | Self::PropertiesReply(_)
-            | Self::Unsupported(_)
-            | Self::ListKeysReply(_)
-            | Self::DuplicateIdentity(_)
-            | Self::Gossip(_)
-            | Self::Coordination(_)
-            | Self::HintReply(_)
-            | Self::Roots(_)
-            | Self::RootsReply(_)
-            | Self::Leaves(_)
-            | Self::LeavesReply(_)
-            | Self::CompareRangeReply(_)
-            | Self::RetireActorsReply(_)
-            | Self::GetLayout(_)
-            | Self::NewLayout(_)
-            | Self::Paxos(_)
-            | Self::GetProgress(_)
-            | Self::Progress(_)
-            | Self::DrainReply(_)
-            | Self::LayoutDeltas(_)
-            | Self::Watch(_)
-            | Self::Probe(_)
-            | Self::Changed(_)
-            | Self::StrictReply(_)
-            | Self::Publish(_)
-            | Self::CountSubscribers(_)
-            | Self::CountSubscribersReply(_) => None,
-        }
+        if let Role::ReplicaRequest(header) = self.attributes().role { Some(header) } else { None }
     }
 
     /// Returns the reply header if this message is a replica's reply.
     #[must_use]
+    #[inline]
     pub const fn reply_header(&self) -> Option<&ReplyHeader> {
-        match self {
-            Self::ForwardReply(reply_header) => Some(&reply_header.header),
-            Self::StrictReply(reply) => Some(&reply.header),
-            Self::ReadReply(ReadReply { header, .. })
-            | Self::WriteReply(WriteReply { header, .. })
-            | Self::ListKeysReply(ListKeysReply { header, .. })
-            | Self::HintReply(HintReply { header, .. })
-            | Self::CompareRangeReply(CompareRangeReply { header, .. })
-            | Self::RetireActorsReply(RetireActorsReply { header, .. })
-            | Self::DrainReply(DrainReply { header, .. }) => Some(header),
-            Self::Heartbeat(_)
-            | Self::ReadDigests(_)
-            | Self::ScanIndex(_)
-            | Self::ReadDigestsReply(_)
-            | Self::ScanIndexReply(_)
-            | Self::Read(_)
-            | Self::Write(_)
-            | Self::Repair(_)
-            | Self::Forward(_)
-            | Self::Properties(_)
-            | Self::PropertiesReply(_)
-            | Self::Unsupported(_)
-            | Self::ListKeys(_)
-            | Self::DuplicateIdentity(_)
-            | Self::Gossip(_)
-            | Self::Coordination(_)
-            | Self::Hint(_)
-            | Self::Roots(_)
-            | Self::RootsReply(_)
-            | Self::Leaves(_)
-            | Self::LeavesReply(_)
-            | Self::CompareRange(_)
-            | Self::RetireActors(_)
-            | Self::GetLayout(_)
-            | Self::NewLayout(_)
-            | Self::Paxos(_)
-            | Self::GetProgress(_)
-            | Self::Progress(_)
-            | Self::Drain(_)
-            | Self::LayoutDeltas(_)
-            | Self::Watch(_)
-            | Self::Probe(_)
-            | Self::Changed(_)
-            | Self::Strict(_)
-            | Self::Publish(_)
-            | Self::CountSubscribers(_)
-            | Self::CountSubscribersReply(_) => None,
-        }
+        if let Role::ReplicaReply(header) = self.attributes().role { Some(header) } else { None }
     }
 
     /// Returns `true` if this message belongs to publish/subscribe, which does not involve the replica.
     #[must_use]
+    #[inline]
     pub const fn is_pubsub(&self) -> bool {
-        match self {
-            Self::Publish(_) | Self::CountSubscribers(_) | Self::CountSubscribersReply(_) => true,
-            Self::Heartbeat(_)
-            | Self::ReadDigests(_)
-            | Self::ScanIndex(_)
-            | Self::ReadDigestsReply(_)
-            | Self::ScanIndexReply(_)
-            | Self::Read(_)
-            | Self::ReadReply(_)
-            | Self::Write(_)
-            | Self::WriteReply(_)
-            | Self::Repair(_)
-            | Self::Forward(_)
-            | Self::ForwardReply(_)
-            | Self::Properties(_)
-            | Self::PropertiesReply(_)
-            | Self::Unsupported(_)
-            | Self::ListKeys(_)
-            | Self::ListKeysReply(_)
-            | Self::DuplicateIdentity(_)
-            | Self::Gossip(_)
-            | Self::Coordination(_)
-            | Self::Hint(_)
-            | Self::HintReply(_)
-            | Self::Roots(_)
-            | Self::RootsReply(_)
-            | Self::Leaves(_)
-            | Self::LeavesReply(_)
-            | Self::CompareRange(_)
-            | Self::CompareRangeReply(_)
-            | Self::RetireActors(_)
-            | Self::RetireActorsReply(_)
-            | Self::GetLayout(_)
-            | Self::NewLayout(_)
-            | Self::Paxos(_)
-            | Self::GetProgress(_)
-            | Self::Progress(_)
-            | Self::Drain(_)
-            | Self::DrainReply(_)
-            | Self::LayoutDeltas(_)
-            | Self::Watch(_)
-            | Self::Probe(_)
-            | Self::Changed(_)
-            | Self::Strict(_)
-            | Self::StrictReply(_) => false,
-        }
+        matches!(self.attributes().class, TrafficClass::PubSub)
     }
 
     /// Returns `true` if this is a control message, which must not wait behind data.
@@ -683,125 +622,25 @@ impl PeerMessage {
     /// Control messages have their own stream, so they can overtake other messages or be overtaken by them. Bucket
     /// properties count as data, because there can be enough of them to delay heartbeats.
     #[must_use]
+    #[inline]
     pub const fn is_control(&self) -> bool {
-        matches!(
-            self,
-            Self::Heartbeat(_)
-                | Self::DuplicateIdentity(_)
-                | Self::Gossip(_)
-                | Self::Coordination(_)
-                | Self::GetLayout(_)
-                | Self::NewLayout(_)
-                | Self::LayoutDeltas(_)
-                | Self::Paxos(_)
-                | Self::GetProgress(_)
-                | Self::Progress(_)
-        )
+        matches!(self.attributes().class, TrafficClass::Control)
     }
 
     /// Returns the message's priority. Background messages are sent on a separate stream.
     #[must_use]
+    #[inline]
     pub const fn priority(&self) -> Priority {
-        match self {
-            Self::Repair(_)
-            | Self::Publish(_)
-            | Self::CountSubscribers(_)
-            | Self::CountSubscribersReply(_)
-            | Self::Hint(_)
-            | Self::Roots(_)
-            | Self::RootsReply(_)
-            | Self::Leaves(_)
-            | Self::LeavesReply(_)
-            | Self::CompareRange(_)
-            | Self::CompareRangeReply(_)
-            | Self::RetireActors(_)
-            | Self::RetireActorsReply(_)
-            | Self::Drain(_)
-            | Self::DrainReply(_) => Priority::Background,
-            Self::Heartbeat(_)
-            | Self::ReadDigests(_)
-            | Self::ScanIndex(_)
-            | Self::ReadDigestsReply(_)
-            | Self::ScanIndexReply(_)
-            | Self::Read(_)
-            | Self::ReadReply(_)
-            | Self::Write(_)
-            | Self::WriteReply(_)
-            | Self::Forward(_)
-            | Self::ForwardReply(_)
-            | Self::Properties(_)
-            | Self::PropertiesReply(_)
-            | Self::Unsupported(_)
-            | Self::ListKeys(_)
-            | Self::ListKeysReply(_)
-            | Self::DuplicateIdentity(_)
-            | Self::Gossip(_)
-            | Self::Coordination(_)
-            | Self::HintReply(_)
-            | Self::GetLayout(_)
-            | Self::NewLayout(_)
-            | Self::Paxos(_)
-            | Self::GetProgress(_)
-            | Self::Progress(_)
-            | Self::LayoutDeltas(_)
-            | Self::Watch(_)
-            | Self::Probe(_)
-            | Self::Changed(_)
-            | Self::Strict(_)
-            | Self::StrictReply(_) => Priority::Foreground,
+        match self.attributes().class {
+            TrafficClass::Control | TrafficClass::Foreground => Priority::Foreground,
+            TrafficClass::Background | TrafficClass::PubSub => Priority::Background,
         }
     }
 
     /// Returns `true` if this message is a reply, which may be dropped together with its request.
     #[must_use]
+    #[inline]
     pub const fn is_reply(&self) -> bool {
-        match self {
-            Self::ReadReply(_)
-            | Self::ReadDigestsReply(_)
-            | Self::ScanIndexReply(_)
-            | Self::WriteReply(_)
-            | Self::ForwardReply(_)
-            | Self::StrictReply(_)
-            | Self::PropertiesReply(_)
-            | Self::Unsupported(_)
-            | Self::CountSubscribersReply(_)
-            | Self::ListKeysReply(_)
-            | Self::HintReply(_)
-            | Self::RootsReply(_)
-            | Self::LeavesReply(_)
-            | Self::CompareRangeReply(_)
-            | Self::RetireActorsReply(_)
-            | Self::Progress(_)
-            | Self::DrainReply(_) => true,
-            Self::Heartbeat(_)
-            | Self::Read(_)
-            | Self::ReadDigests(_)
-            | Self::ScanIndex(_)
-            | Self::Write(_)
-            | Self::Repair(_)
-            | Self::Forward(_)
-            | Self::Properties(_)
-            | Self::ListKeys(_)
-            | Self::DuplicateIdentity(_)
-            | Self::Gossip(_)
-            | Self::Coordination(_)
-            | Self::Hint(_)
-            | Self::Roots(_)
-            | Self::Leaves(_)
-            | Self::CompareRange(_)
-            | Self::RetireActors(_)
-            | Self::GetLayout(_)
-            | Self::NewLayout(_)
-            | Self::Paxos(_)
-            | Self::GetProgress(_)
-            | Self::Drain(_)
-            | Self::LayoutDeltas(_)
-            | Self::Watch(_)
-            | Self::Probe(_)
-            | Self::Changed(_)
-            | Self::Strict(_)
-            | Self::Publish(_)
-            | Self::CountSubscribers(_) => false,
-        }
+        matches!(self.attributes().role, Role::Reply | Role::ReplicaReply(_))
     }
 }

@@ -13,7 +13,7 @@ use gramme_wire::ClientMessage;
 use gramme_wire::client::{GetReply, RangeQueryReply, Watch};
 use tokio::time::Instant;
 
-use super::{Client, MAX_BUSY_BACKOFF, MIN_BUSY_BACKOFF, TIMEOUT_GRACE};
+use super::{BUSY_BACKOFF, Client, TIMEOUT_GRACE};
 use crate::bucket::duration;
 use crate::error::Error;
 
@@ -31,7 +31,7 @@ impl Client {
         message.encode(&mut body);
         let request = (message.method(), Bytes::from(body));
         let mut failing_since = Instant::now();
-        let mut backoff = MIN_BUSY_BACKOFF;
+        let mut backoff = BUSY_BACKOFF;
         loop {
             self.refresh_topology();
             let mut error = None;
@@ -55,7 +55,7 @@ impl Client {
                 // nodes before it are out of date.
                 if sent_at.elapsed() > 2 * timeout {
                     failing_since = Instant::now();
-                    backoff = MIN_BUSY_BACKOFF;
+                    backoff = BUSY_BACKOFF;
                     is_inconclusive = true;
                 }
             }
@@ -67,8 +67,7 @@ impl Client {
                     error.unwrap_or_else(|| Error::Unreachable("the cluster has no nodes".to_owned()))
                 );
             }
-            tokio::time::sleep(backoff.mul_f64(rand::random_range(0.5..1.0))).await;
-            backoff = MAX_BUSY_BACKOFF.min(2 * backoff);
+            tokio::time::sleep(backoff.advance().mul_f64(rand::random_range(0.5..1.0))).await;
         }
     }
 

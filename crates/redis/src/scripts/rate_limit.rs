@@ -3,66 +3,52 @@
 use std::collections::BTreeMap;
 use std::time::Instant;
 
+use gramme_base::TokenBucket;
 use parking_lot::Mutex;
 
 /// The maximum number of clients that have their own token bucket.
 const MAX_CLIENTS: usize = 256;
 
-/// A token bucket that starts full.
-struct RateLimit {
-    burst: f64,
-    per_second: f64,
-    /// The available tokens, and the time at which they were counted.
-    state: Mutex<(f64, Instant)>,
-}
-
-impl RateLimit {
-    /// Creates a limit from the size of a burst and the number of tokens per second.
-    fn new((burst, per_second): (usize, usize)) -> Self {
-        let burst = burst as f64;
-        let per_second = per_second as f64;
-        Self { burst, per_second, state: Mutex::new((burst, Instant::now())) }
-    }
-
-    /// Takes `amount` tokens. Returns `false` and takes none if there are fewer.
-    fn try_take(&self, amount: usize, now: Instant) -> bool {
-        let mut state = self.state.lock();
-        let (tokens, counted_at) = *state;
-        let tokens = self.burst.min(tokens + self.per_second * now.duration_since(counted_at).as_secs_f64());
-        let remaining = tokens - amount as f64;
-        let is_allowed = remaining >= 0.0;
-        *state = (if is_allowed { remaining } else { tokens }, now.max(counted_at));
-        is_allowed
-    }
-
-    fn is_full(&self, now: Instant) -> bool {
-        let (tokens, counted_at) = *self.state.lock();
-        tokens + self.per_second * now.duration_since(counted_at).as_secs_f64() >= self.burst
-    }
-}
-
 /// A token bucket for each client. If there are too many clients, the additional ones share a bucket.
 pub(crate) struct ClientRateLimit {
-    limit: (usize, usize),
-    clients: Mutex<BTreeMap<u64, RateLimit>>,
-    overflow: RateLimit,
+    /// The full bucket with which each client starts.
+    initial: TokenBucket,
+    created_at: Instant,
+    buckets: Mutex<Buckets>,
+}
+
+struct Buckets {
+    clients: BTreeMap<u64, TokenBucket>,
+    overflow: TokenBucket,
+    refilled_at_us: u64,
 }
 
 impl ClientRateLimit {
     /// Creates a limit from the size of a burst and the number of tokens per second.
-    pub(crate) fn new(limit: (usize, usize)) -> Self {
-        Self { limit, clients: Mutex::default(), overflow: RateLimit::new(limit) }
+    pub(crate) fn new((burst, per_second): (usize, usize)) -> Self {
+        let initial = TokenBucket::with_burst(per_second as u64, burst as u64);
+        let buckets = Buckets { clients: BTreeMap::new(), overflow: initial.clone(), refilled_at_us: 0 };
+        Self { initial, created_at: Instant::now(), buckets: Mutex::new(buckets) }
     }
 
     /// Takes `amount` of a client's tokens. Returns `false` and takes none if there are fewer.
     pub(crate) fn try_take(&self, client: u64, amount: usize, now: Instant) -> bool {
-        let mut clients = self.clients.lock();
+        let mut buckets = self.buckets.lock();
+        // Another thread may have passed a later time while this one waited for the lock.
+        let now_us = buckets.refilled_at_us.max(now.duration_since(self.created_at).as_micros() as u64);
+        buckets.refilled_at_us = now_us;
         // A full bucket is the same as a new one.
-        clients.retain(|_, bucket| !bucket.is_full(now));
-        if clients.len() >= MAX_CLIENTS && !clients.contains_key(&client) {
-            return self.overflow.try_take(amount, now);
-        }
-        clients.entry(client).or_insert_with(|| RateLimit::new(self.limit)).try_take(amount, now)
+        buckets.clients.retain(|_, bucket| {
+            bucket.refill(now_us);
+            !bucket.is_full()
+        });
+        let bucket = if buckets.clients.len() >= MAX_CLIENTS && !buckets.clients.contains_key(&client) {
+            &mut buckets.overflow
+        } else {
+            buckets.clients.entry(client).or_insert_with(|| self.initial.clone())
+        };
+        bucket.refill(now_us);
+        bucket.try_consume(amount as u64)
     }
 }
 
@@ -74,9 +60,9 @@ mod tests {
 
     #[test]
     fn refills_up_to_burst() {
-        let limit = RateLimit::new((10, 2));
+        let limit = ClientRateLimit::new((10, 2));
         let start = Instant::now();
-        let take = |amount, seconds| limit.try_take(amount, start + Duration::from_secs(seconds));
+        let take = |amount, seconds| limit.try_take(0, amount, start + Duration::from_secs(seconds));
         assert!(take(10, 0) && !take(1, 0));
         assert!(!take(3, 1) && take(2, 1));
         assert!(!take(11, 1_000) && take(10, 1_000));

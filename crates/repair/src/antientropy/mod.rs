@@ -31,9 +31,8 @@ mod transfer;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use gramme_admission::TokenBucket;
 use gramme_api::{RecoveringPartition, ScanBound, leaf_bits};
-use gramme_base::debug_panic;
+use gramme_base::{TokenBucket, debug_panic};
 use gramme_cluster::ClusterState;
 use gramme_gossip::MemberState;
 use gramme_object::Object;

@@ -5,9 +5,8 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use gramme_admission::TokenBucket;
 use gramme_api::HashedKey;
-use gramme_base::debug_panic;
+use gramme_base::{Backoff, TokenBucket, debug_panic};
 use gramme_ring::{NodeId, PartitionId};
 use gramme_shard::{MAX_PARTITIONS_PER_REQUEST, MAX_REPLY_BYTES, ShardContext, ShardStore};
 use gramme_step::{Instant, RequestId, StepContext};
@@ -26,8 +25,8 @@ const MIN_BACKOFF_US: u64 = 1_000_000;
 /// The delay before an anti-entropy exchange that other work, such as recovery or a partition transfer, is
 /// waiting for, in microseconds.
 const URGENT_DELAY_US: u64 = 200_000;
-/// The maximum interval between anti-entropy exchanges with a peer, in microseconds.
-const MAX_BACKOFF_US: u64 = 60_000_000;
+/// The interval after an anti-entropy exchange that failed or repaired nothing, in microseconds.
+const BACKOFF_US: Backoff<u64> = Backoff::new(2 * MIN_BACKOFF_US, 60_000_000);
 /// The maximum time that is added to the timeouts of an exchange, in microseconds.
 const MAX_EXTENSION_US: u64 = 15 * RESPONSE_TIMEOUT_US;
 
@@ -45,7 +44,7 @@ pub(super) struct PeerSchedule {
     /// The time at which the next anti-entropy exchange with this peer starts.
     next_exchange_at: Instant,
     /// The current interval between anti-entropy exchanges that repair nothing, in microseconds.
-    backoff: u64,
+    backoff: Backoff<u64>,
     /// Whether this node must run its own anti-entropy exchange, instead of relying on the peer's.
     is_needed: bool,
     has_failed: bool,
@@ -121,7 +120,7 @@ impl PeerSchedule {
     pub(super) fn new(now: Instant) -> Self {
         Self {
             next_exchange_at: now + MIN_BACKOFF_US,
-            backoff: MIN_BACKOFF_US,
+            backoff: BACKOFF_US,
             is_needed: false,
             has_failed: false,
             extension_us: 0,
@@ -153,7 +152,7 @@ impl PeerSchedule {
         self.stale_since = Some(now);
         if !self.has_failed {
             self.next_exchange_at = self.next_exchange_at.min(now + MIN_BACKOFF_US);
-            self.backoff = MIN_BACKOFF_US;
+            self.backoff = BACKOFF_US;
         }
     }
 
@@ -183,8 +182,7 @@ impl PeerSchedule {
     }
 
     fn backoff(&mut self, now: Instant) {
-        self.backoff = (self.backoff * 2).min(MAX_BACKOFF_US);
-        self.next_exchange_at = now + self.backoff;
+        self.next_exchange_at = now + self.backoff.advance();
     }
 
     pub(super) fn start(&mut self, exchange: Exchange) {
@@ -204,7 +202,7 @@ impl PeerSchedule {
         if is_partial {
             let delay = if received_bytes >= MAX_RECEIVED_BYTES { 0 } else { URGENT_DELAY_US };
             self.is_needed = true;
-            self.backoff = MIN_BACKOFF_US;
+            self.backoff = BACKOFF_US;
             self.next_exchange_at = now + delay;
             return;
         }
@@ -212,7 +210,7 @@ impl PeerSchedule {
         if keys == 0 {
             return self.backoff(now);
         }
-        self.backoff = MIN_BACKOFF_US;
+        self.backoff = BACKOFF_US;
         self.next_exchange_at = now + MIN_BACKOFF_US;
     }
 
@@ -235,7 +233,7 @@ impl PeerSchedule {
         if self.stop(store).is_some() {
             cx.stats.anti_entropy_exchange_failures += 1;
             if !std::mem::replace(&mut self.has_failed, true) {
-                self.backoff = MIN_BACKOFF_US;
+                self.backoff = BACKOFF_US;
             }
             self.backoff(cx.now.monotonic);
         }

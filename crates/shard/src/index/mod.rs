@@ -18,9 +18,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use gramme_admission::TokenBucket;
 use gramme_api::{HashedKey, MAX_SHARDS, Namespace, ring_slice};
-use gramme_base::{DecodeError, debug_panic, planted};
+use gramme_base::{DecodeError, TokenBucket, debug_panic, planted};
 use gramme_index::{Index, KeyRows, bucket_id, stored_rows};
 use gramme_object::{Key, Object};
 use gramme_ring::PartitionId;

@@ -10,6 +10,7 @@ use gramme_admin::index::{
     BuildState, DefinitionBody, IndexInfo, IndexNode, IndexState, IndexesResponse, QueryResponse, index_path,
 };
 use gramme_admin::sanitize::{encode_segment, escape_json, printable_name};
+use gramme_base::Backoff;
 use gramme_config::exit::is_unavailable;
 
 use crate::cli::{CreateIndexArgs, IndexArgs, IndexCommand, ListIndexesArgs};
@@ -23,8 +24,7 @@ pub(super) const ALL_PATH: &str = "/admin/indexes";
 /// The timeout of a request other than a query. A change waits several seconds for a node that does not respond.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// The delay between two requests for the progress of a build doubles from the minimum to the maximum.
-const MIN_POLL_DELAY: Duration = Duration::from_millis(50);
-const MAX_POLL_DELAY: Duration = Duration::from_secs(2);
+const POLL_BACKOFF: Backoff<Duration> = Backoff::new(Duration::from_millis(50), Duration::from_secs(2));
 /// The time for which requests for the progress may fail, for example while the node restarts.
 const POLL_RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -89,12 +89,11 @@ fn warn_about_skipped_keys(client: &HttpClient, info: &IndexInfo) {
 
 /// Polls the index at `path` until it can be queried, and prints each change of its progress.
 fn wait_until_ready(client: &HttpClient, path: &str, mut info: IndexInfo) -> anyhow::Result<IndexInfo> {
-    let mut delay = MIN_POLL_DELAY;
+    let mut backoff = POLL_BACKOFF;
     let mut responded_at = Instant::now();
     let mut printed = String::new();
     while info.state != IndexState::Ready {
-        std::thread::sleep(delay);
-        delay = MAX_POLL_DELAY.min(2 * delay);
+        std::thread::sleep(backoff.advance());
         let line = match client.get_json::<IndexInfo>(path) {
             Ok(current) => {
                 info = current;
@@ -115,7 +114,7 @@ fn wait_until_ready(client: &HttpClient, path: &str, mut info: IndexInfo) -> any
             Err(error) => return Err(error),
         };
         // A short build prints nothing.
-        if delay == MAX_POLL_DELAY && line != printed {
+        if backoff.is_at_max() && line != printed {
             print_stderr(&line);
             printed = line;
         }
