@@ -13,9 +13,6 @@ use gramme_vclock::{Actor, Dot};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
-/// The number of random histories that compare patches with whole versions.
-const HISTORIES: usize = 500;
-
 /// Three replicas of one key with a shared clock.
 #[derive(Clone, Default)]
 struct Replicas {
@@ -323,7 +320,8 @@ fn patches_and_excerpts_give_the_same_results_as_whole_versions() {
     let mut rng = StdRng::seed_from_u64(1);
     let mut concurrent_patches = 0;
     let mut excerpts = 0;
-    for round in 0..HISTORIES {
+    let histories: usize = gramme_base::test_size!(quick: 48, full: 500);
+    for round in 0..histories {
         let prefix = ["f", "m", "z"][round % 3];
         let has_ties = round % 2 == 0;
         let mut patched = Replicas { has_ties, keeps_several_bases: round % 4 < 2, ..with_patches() };
@@ -364,7 +362,7 @@ fn patches_and_excerpts_give_the_same_results_as_whole_versions() {
             }
         }
     }
-    assert!(concurrent_patches > HISTORIES && excerpts > HISTORIES);
+    assert!(concurrent_patches > histories && excerpts > histories);
 }
 
 #[test]

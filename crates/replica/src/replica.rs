@@ -253,6 +253,12 @@ impl Replica {
         self.shard(0).cx.boot
     }
 
+    /// Returns the digest of the bucket properties, which nodes compare in their heartbeats.
+    #[must_use]
+    pub fn properties_digest(&self) -> u64 {
+        self.read().cluster.buckets.digest()
+    }
+
     /// Returns the ID of this process, which peers echo in their heartbeats.
     #[must_use]
     pub fn process(&self) -> u64 {

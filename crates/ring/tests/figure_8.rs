@@ -15,6 +15,7 @@ fn assert_close_to_paper(strategy: usize) {
 }
 
 #[test]
+#[ignore = "slow; run by `cargo xtask test --full`"]
 fn strategy_1_random_tokens_matches_paper() {
     assert_close_to_paper(1);
 }

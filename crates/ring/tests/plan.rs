@@ -66,6 +66,7 @@ fn unchanged_membership_moves_no_replicas() {
 
 /// Regression test: a bounded swap search once left 14,140 partitions with too many owners in one zone.
 #[test]
+#[ignore = "slow; run by `cargo xtask test --full`"]
 fn large_ring_stays_zone_balanced_after_node_replacement() {
     let zone = |at: u64| if at < 20 { "a" } else { "b" };
     let weight = |at: u64| 50 + (at as u32 + 1) * 37 % 200;

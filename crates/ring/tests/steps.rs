@@ -66,7 +66,7 @@ fn placement_stays_near_optimal_over_1000_changes() {
     let mut layout = plan(&request).expect("plan layout").layout;
     let mut moved = 0;
     let mut min_moved = 0;
-    for step in 0..1_000 {
+    for step in 0..gramme_base::test_size!(quick: 100, full: 1_000) {
         change(&mut members, &mut next, &mut rng);
         let request = PlanRequest::new(&members, REPLICAS as u8, DEPTH).with_previous(Some(&layout));
         let output = plan(&request).expect("plan layout");
@@ -90,6 +90,7 @@ fn placement_stays_near_optimal_over_1000_changes() {
 
 /// The size of a layout delta depends on the number of changed partitions, not on the size of the ring.
 #[test]
+#[ignore = "slow; run by `cargo xtask test --full`"]
 fn adding_node_to_large_ring_produces_small_delta() {
     let members: Vec<_> = (1..=101).map(|id| Member::new(NodeId(id))).collect();
     let request = PlanRequest::new(&members[..100], 3, 16);

@@ -43,7 +43,7 @@ fn fixed_seeds_violate_no_invariant_and_fire_every_fault() {
 #[test]
 fn short_runs_violate_no_invariant() {
     for seed in 1..=2 {
-        let result = run_and_check(Settings::from_seed(seed, 300));
+        let result = run_and_check(Settings::from_seed(seed, gramme_base::test_size!(quick: 100, full: 300)));
         assert!(
             result.violations.is_empty(),
             "{:?}\nreplay: {}",
@@ -146,8 +146,7 @@ fn same_seed_gives_same_trace_across_processes() {
 #[test]
 fn history_round_trips_through_json() {
     let history =
-        gramme_sim::run(Settings::from_seed(3, gramme_base::test_size!(quick: 200, full: OPERATIONS)))
-            .history;
+        gramme_sim::run(Settings::from_seed(3, gramme_base::test_size!(quick: 50, full: OPERATIONS))).history;
     let mut written = Vec::new();
     history.write_to(&mut written).expect("writing to memory cannot fail");
     let read = gramme_sim::History::read_from(written.as_slice()).expect("a saved history should parse");

@@ -302,6 +302,7 @@ async fn handshake_flood_uses_bounded_memory() {
 
 /// Queued replies use bounded memory if clients send many requests and read no replies.
 #[tokio::test]
+#[ignore = "slow; run by `cargo xtask test --full`"]
 async fn non_reading_client_uses_bounded_memory() {
     const BODY: usize = 32 << 10;
     let victim = victim();

@@ -136,20 +136,20 @@ fn collected_redis_key_counts_as_expired_unless_deleted() {
 
 #[test]
 fn backlog_of_outage_is_reported_and_then_collected() {
-    const KEYS: u64 = 500;
+    let keys: u64 = gramme_base::test_size!(quick: 100, full: 500);
     for restarts in [false, true] {
         let mut harness = harness_with_daily_scrub();
         harness.connect();
         let mut writer = Writer::default();
-        for number in 0..KEYS {
+        for number in 0..keys {
             let key = Key::new("default", "b", format!("k{number}")).expect("valid parts");
             writer.write(&mut harness, key, false);
         }
         writer.drive(&mut harness, 200 * SECOND, &[B]);
         let stats = harness.replica.stats();
-        assert_eq!((stats.keys, stats.gc_keys_pending), (KEYS, KEYS));
+        assert_eq!((stats.keys, stats.gc_keys_pending), (keys, keys));
         assert!(stats.gc_lag_us >= 170 * SECOND, "{}", stats.gc_lag_us);
-        assert!(stats.scrub_rows <= 4 * KEYS, "blocked rows are read repeatedly: {}", stats.scrub_rows);
+        assert!(stats.scrub_rows <= 4 * keys, "blocked rows are read repeatedly: {}", stats.scrub_rows);
         if restarts {
             harness = restarted(&harness, &[]);
         }

@@ -273,7 +273,7 @@ impl Harness {
         recipient_position: Option<SignedPosition>,
         wall_clock_us: u64,
     ) {
-        let properties = self.properties_digest();
+        let properties = self.replica.properties_digest();
         let acked_boot = self.replica.boot();
         let acked_data_loss_count = self.replica.stats().data_loss_events;
         let handoff_watermark = HandoffWatermark { until_ms: wall_clock_us / 1_000, exceptions: Vec::new() };
@@ -297,22 +297,6 @@ impl Harness {
     /// Returns the echo in a heartbeat that a peer sends now.
     pub(crate) fn echo(&self) -> ClockEcho {
         ClockEcho { process: self.replica.process(), not_before_us: self.now, handoff_confirmed_us: 0 }
-    }
-
-    pub(crate) fn properties_digest(&mut self) -> u64 {
-        let mut effects = Vec::new();
-        let now = Now { monotonic: Instant(self.now), wall_clock_us: WALL_CLOCK_US + self.now };
-        let request = ClientRequest::Status;
-        self.replica.lock_shard(0).step(
-            now,
-            Input::Client { request_id: ClientRequestId(99), request },
-            &mut effects,
-        );
-        let status = effects.into_iter().find_map(|effect| match effect {
-            Effect::Reply { response: Response::Status(status), .. } => Some(status.properties),
-            _ => None,
-        });
-        status.expect("a status")
     }
 
     /// Returns the latest heartbeat that this node sends to `node`.

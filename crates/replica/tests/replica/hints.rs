@@ -262,7 +262,7 @@ fn recovery_waits_only_for_hints_older_than_data_loss() {
     harness.receive_fallback_write(&key, 0, version(1, "x"));
     harness.commit_all();
     harness.now += SECOND;
-    let properties = harness.properties_digest();
+    let properties = harness.replica.properties_digest();
     let wall_clock_us = WALL_CLOCK_US + harness.now;
     let heartbeat = Heartbeat { properties, wall_clock_us, boot: 99, process: 99, ..default_heartbeat() };
     harness.step(Input::Message {

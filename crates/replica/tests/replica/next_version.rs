@@ -112,9 +112,9 @@ fn new_property_is_honored_and_stored_with_its_version() {
 #[test]
 fn old_node_does_not_store_record_with_new_property() {
     let mut harness = harness_supporting(ClusterVersion::LATEST);
-    let before = harness.properties_digest();
+    let before = harness.replica.properties_digest();
     receive_new_property(&mut harness);
-    assert_eq!(harness.properties_digest(), before);
+    assert_eq!(harness.replica.properties_digest(), before);
 }
 
 #[test]

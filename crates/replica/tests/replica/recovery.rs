@@ -27,7 +27,7 @@ pub(crate) fn recovering_harness() -> Harness {
 
 impl Harness {
     pub(crate) fn receive_hint_targets(&mut self, from: NodeId, keeps_for: &[NodeId]) {
-        let properties = self.properties_digest();
+        let properties = self.replica.properties_digest();
         let acked_boot = self.replica.boot();
         let hint_targets = keeps_for.to_vec();
         let acked_data_loss_count = self.replica.stats().data_loss_events;

@@ -595,6 +595,7 @@ fn gap_in_live_actor_triggers_drain_requests_to_owners() {
 }
 
 #[test]
+#[ignore = "slow; run by `cargo xtask test --full`"]
 fn tombstone_gc_reaches_every_partition_despite_many_deletes() {
     let mut harness = harness(3);
     harness.connect();

@@ -158,7 +158,7 @@ fn node_stays_ready_while_every_partition_has_quorum() {
     assert!(harness.replica.are_peers_eligible());
     // `is_quorum_eligible` is false if any of a node's partitions is ineligible.
     for node in [B, C] {
-        let properties = harness.properties_digest();
+        let properties = harness.replica.properties_digest();
         let acked_boot = harness.replica.boot();
         let ineligible = vec![PartitionId { prefix: node.0 as u32, depth: 3 }];
         let heartbeat = gramme_wire::peer::Heartbeat {

@@ -31,7 +31,7 @@ impl Harness {
 
     pub(crate) fn heartbeat_from(&mut self, from: NodeId, heartbeat: Heartbeat) {
         let acked_boot = self.replica.boot();
-        let properties = self.properties_digest();
+        let properties = self.replica.properties_digest();
         let wall_clock_us = WALL_CLOCK_US + self.now;
         let heartbeat =
             Heartbeat { acked_boot, properties, wall_clock_us, echo: Some(self.echo()), ..heartbeat };

@@ -54,12 +54,13 @@ fn run(seed: u64, violation: Option<Violation>) -> (Option<String>, usize) {
 #[test]
 fn reads_never_miss_acknowledged_writes() {
     let mut completed = 0;
-    for seed in 0..400 {
+    let seeds: u64 = gramme_base::test_size!(quick: 25, full: 400);
+    for seed in 0..seeds {
         let (missed, changes) = run(seed, None);
         assert_eq!(missed, None, "seed {seed}");
         completed += changes;
     }
-    assert!(completed > 400, "only {completed} transfers completed");
+    assert!(completed as u64 > seeds, "only {completed} transfers completed");
 }
 
 #[test]

@@ -295,7 +295,7 @@ async fn simultaneous_connect_is_not_identity_conflict() {
     let cluster = Cluster::start(directory.path(), 7).await;
     let one = cluster.id(1).await;
     let three = cluster.id(3).await;
-    for _ in 0..5 {
+    for _ in 0..gramme_base::test_size!(quick: 1, full: 5) {
         cluster.set_node3_isolated(true);
         sleep(3 * SECOND).await;
         cluster.set_node3_isolated(false);
@@ -336,7 +336,7 @@ fn copy_all(from: &Path, to: &Path) {
 /// All nodes reject the clone, although they have newer state for the clone than node 3 has for itself.
 #[tokio::test(start_paused = true)]
 async fn cloned_node_is_rejected_when_original_reconnects() {
-    for seed in 0..4 {
+    for seed in 0..gramme_base::test_size!(quick: 1, full: 4) {
         let directory = bootstrap_cluster();
         copy_all(&directory.path().join("n3"), &directory.path().join("n33"));
         let mut cluster = Cluster::start(directory.path(), 20 + seed).await;
