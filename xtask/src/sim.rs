@@ -49,7 +49,7 @@ fn planted_cargo() -> Command {
 fn run_scripted_tests(only: &str) -> anyhow::Result<()> {
     let mut command = planted_cargo();
     command.args(["test", "--locked", "--package", "gramme-replica", "--test", "replica", "--"]);
-    command.args(["--exact", "strict::scripts_detect_planted_bugs"]);
+    command.args(["--ignored", "--exact", "strict::scripts_detect_planted_bugs"]);
     command.env("GRAMME_PLANTED", only).current_dir(run::root()).stderr(Stdio::inherit());
     let output = command.output().context("cannot start cargo")?;
     let text = String::from_utf8_lossy(&output.stdout);

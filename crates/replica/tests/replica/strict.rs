@@ -67,16 +67,21 @@ const SCRIPTS: &[(Bug, fn())] = &[
     (Bug::IndexOneOwnerSet, crate::indexes::query_needs_quorum_of_every_partition),
 ];
 
-/// Plants each bug whose description contains `GRAMME_PLANTED`, and requires that its script fails.
-///
-/// A planted bug is active in the whole process, so `cargo xtask sim --planted` sets the variable and runs only
-/// this test. Without the variable, it only checks that the simulator skips no bug that lacks a script.
 #[test]
-fn scripts_detect_planted_bugs() {
+fn every_bug_that_simulator_skips_has_script() {
     for bug in Bug::ALL.iter().filter(|bug| bug.has_scripted_test()) {
         assert!(SCRIPTS.iter().any(|(other, _)| other == bug), "{bug:?} has no script");
     }
-    let Ok(only) = std::env::var("GRAMME_PLANTED") else { return };
+}
+
+/// Plants each bug whose description contains `GRAMME_PLANTED`, and requires that its script fails.
+///
+/// A planted bug is active in the whole process, so this test must run alone. In a build without planted bugs, it is
+/// compiled but is not a test, because `cargo xtask test --full` also runs the ignored tests.
+#[cfg_attr(gramme_planted, test, ignore = "run by `cargo xtask sim --planted`")]
+#[cfg_attr(not(gramme_planted), expect(dead_code, reason = "a test only with planted bugs"))]
+fn scripts_detect_planted_bugs() {
+    let only = std::env::var("GRAMME_PLANTED").unwrap_or_default();
     let selected = || SCRIPTS.iter().filter(|(bug, _)| bug.description().contains(&only));
     // A script that always fails would detect nothing.
     for (_, script) in selected() {
