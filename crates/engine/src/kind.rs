@@ -55,7 +55,7 @@ impl EngineKind {
             Self::Sled => 1,
             Self::Memory => 2,
             #[cfg(feature = "fjall")]
-            Self::Fjall => 3,
+            Self::Fjall => 4,
         }
     }
 

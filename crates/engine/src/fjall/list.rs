@@ -1,7 +1,7 @@
 //! The table list, which is the stored form of a tree. All rows depend on it, so it is kept in two identical files.
 //!
 //! ```text
-//! "GRMTABLE" | u32 version = 1 | u32 runs | (u32 spans | span*)* | u128 XXH3 of all earlier bytes
+//! "GRMTABLE" | u32 version = 1 | u32 runs | (u8 is partly merged | u32 spans | span*)* | u128 XXH3 of all earlier bytes
 //! span:  u64 table ID | u128 XXH3 of the table | u32 length | start key | u32 length | end key
 //! ```
 //!
@@ -17,7 +17,7 @@ use gramme_log::raw::{create_private_dir, persist_temp, sync_directory, write_te
 use lsm_tree::Slice;
 use xxhash_rust::xxh3::xxh3_128;
 
-use super::tree::Span;
+use super::tree::{Run, Span};
 use super::{corrupt, table};
 use crate::Fault;
 
@@ -33,7 +33,7 @@ pub(super) struct ListedTable {
 
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct TableList {
-    pub(super) runs: Vec<Vec<Span<ListedTable>>>,
+    pub(super) runs: Vec<Run<ListedTable>>,
 }
 
 impl TableList {
@@ -41,6 +41,10 @@ impl TableList {
     pub(super) fn read(engine: &Path) -> io::Result<Self> {
         match Self::read_file(&engine.join(FILES[0])) {
             Err(error) if Fault::of(&error) == Fault::Corrupt => Self::read_file(&engine.join(FILES[1])),
+            // A read error proves no corruption, even if the copy is corrupt.
+            Err(error) if Fault::of(&error) == Fault::Device => {
+                Self::read_file(&engine.join(FILES[1])).or(Err(error))
+            }
             list => list,
         }
     }
@@ -88,8 +92,13 @@ impl TableList {
         Ok(())
     }
 
+    /// Returns the size of both files.
+    pub(super) fn disk_bytes(&self) -> u64 {
+        (FILES.len() * self.encode().len()) as u64
+    }
+
     pub(super) fn spans(&self) -> impl Iterator<Item = &Span<ListedTable>> {
-        self.runs.iter().flatten()
+        self.runs.iter().flat_map(|run| &run.spans)
     }
 
     pub(super) fn tables(&self) -> BTreeSet<ListedTable> {
@@ -103,8 +112,8 @@ impl TableList {
     /// Replaces tables with their `copies`, which are `None` if they have no rows.
     pub(super) fn replace_tables(&mut self, copies: &BTreeMap<u64, Option<ListedTable>>) {
         for run in &mut self.runs {
-            run.retain(|span| copies.get(&span.table.id) != Some(&None));
-            for span in run {
+            run.spans.retain(|span| copies.get(&span.table.id) != Some(&None));
+            for span in &mut run.spans {
                 if let Some(Some(copy)) = copies.get(&span.table.id) {
                     span.table = *copy;
                 }
@@ -129,8 +138,9 @@ impl TableList {
         let mut out = HEADER.to_vec();
         out.put_u32_le(self.runs.len() as u32);
         for run in &self.runs {
-            out.put_u32_le(run.len() as u32);
-            for Span { table, keys } in run {
+            out.put_u8(run.is_partly_merged.into());
+            out.put_u32_le(run.spans.len() as u32);
+            for Span { table, keys } in &run.spans {
                 out.put_u64_le(table.id);
                 out.put_u128_le(table.checksum);
                 for key in [&keys.start, &keys.end] {
@@ -146,11 +156,11 @@ impl TableList {
     fn decode(mut rest: &[u8]) -> Option<Self> {
         let mut list = Self::default();
         for _ in 0..rest.try_get_u32_le().ok()? {
-            let mut run = Vec::new();
+            let mut run = Run { spans: Vec::new(), is_partly_merged: rest.try_get_u8().ok()? > 0 };
             for _ in 0..rest.try_get_u32_le().ok()? {
                 let table =
                     ListedTable { id: rest.try_get_u64_le().ok()?, checksum: rest.try_get_u128_le().ok()? };
-                run.push(Span { table, keys: decode_key(&mut rest)?..decode_key(&mut rest)? });
+                run.spans.push(Span { table, keys: decode_key(&mut rest)?..decode_key(&mut rest)? });
             }
             list.runs.push(run);
         }
@@ -170,7 +180,7 @@ mod tests {
     #[test]
     fn format_matches_golden_file() {
         let span = Span { table: ListedTable { id: 7, checksum: 9 }, keys: "a".into().."bc".into() };
-        let list = TableList { runs: vec![vec![span]] };
+        let list = TableList { runs: vec![Run { spans: vec![span], is_partly_merged: true }] };
         let hex: String = list.encode().iter().map(|byte| format!("{byte:02x}")).collect();
         assert_eq!(hex, include_str!("../../tests/golden/table-list-1.hex").trim());
     }
@@ -179,7 +189,7 @@ mod tests {
     fn either_file_restores_the_other() {
         let directory = tempfile::tempdir().expect("a directory");
         let engine = directory.path();
-        let list = TableList { runs: vec![Vec::new()] };
+        let list = TableList { runs: vec![Run { spans: Vec::new(), is_partly_merged: false }] };
         list.write(engine).expect("a list");
         for name in FILES.repeat(2) {
             fs::write(engine.join(name), "corrupt").expect("a file");

@@ -30,9 +30,9 @@ use parking_lot::{Mutex, RwLock};
 
 use self::list::TableList;
 pub use self::repair::{LostKeys, TableRepair, suspect_tables, verify_tables};
-use self::schedule::{Merge, Schedule};
-use self::table::{Pacer, TableOpener, TableWriter, file_bytes, row_bytes};
-use self::tree::{Keys, Span, Tree, successor};
+use self::schedule::{Merge, Purpose, Schedule};
+use self::table::{Pacer, TableOpener, TableWriter, file_bytes, row_bytes, stored_bytes};
+use self::tree::{Keys, Run, Span, Tree, successor};
 use crate::{Engine, EngineError, EngineOp, EngineSizes, Fault, ScanRange, Supervisor, Usage, Visit};
 
 /// The size of the rows after which a step of a merge ends although its table is not full, in tables.
@@ -47,9 +47,12 @@ pub(crate) struct FjallEngine {
     tree: RwLock<Arc<Tree>>,
     /// Held while the table list is replaced.
     list_lock: Mutex<()>,
+    list_bytes: AtomicU64,
     /// Whether a replacement has failed so late that either list may be in effect. No table may then be deleted.
     is_list_uncertain: AtomicBool,
     schedule: Mutex<Schedule>,
+    /// During a pass of [`Engine::reclaim`], the tables that merges have written since its last step.
+    merged_tables: Mutex<Option<Vec<u64>>>,
 }
 
 impl fmt::Debug for FjallEngine {
@@ -78,8 +81,10 @@ impl FjallEngine {
                 tree: Arc::new(Tree::open(&list, &opener)?).into(),
                 opener,
                 list_lock: Mutex::default(),
+                list_bytes: list.disk_bytes().into(),
                 is_list_uncertain: AtomicBool::default(),
                 schedule: Schedule::new(sizes).into(),
+                merged_tables: Mutex::default(),
             })
         })
     }
@@ -105,7 +110,9 @@ impl FjallEngine {
         self.check_list()?;
         let mut tree = Tree::clone(&self.tree());
         change(&mut tree);
-        tree.to_list().prepare(&self.directory)?;
+        let list = tree.to_list();
+        list.prepare(&self.directory)?;
+        self.list_bytes.store(list.disk_bytes(), Ordering::Relaxed);
         let mut listed = BTreeSet::new();
         for table in tree.tables() {
             table::keep(table);
@@ -156,11 +163,18 @@ impl FjallEngine {
         }
         drop(tree);
         let table = writer.finish(&self.opener)?;
+        if let Some(ids) = &mut *self.merged_tables.lock() {
+            ids.extend(table.as_ref().map(Table::id));
+        }
         let mut space = merge.space;
         self.commit(|tree| {
             let before = tree.bytes();
             tree.replace_keys(merge.runs.clone(), &merged, table);
-            space = (space + before).saturating_sub(tree.bytes()).min(merge.max_space);
+            // A purge may free no table, so each of its steps needs new space.
+            if merge.purpose != Purpose::Purge {
+                tree.mark_merge(merge.runs.clone());
+                space = (space + before).saturating_sub(tree.bytes()).min(merge.max_space);
+            }
         })?;
         let keys = merged.end..merge.keys.end.clone();
         Ok((!keys.is_empty()).then(|| Merge { keys, space, ..merge.clone() }))
@@ -179,8 +193,9 @@ impl FjallEngine {
             let keep = tree.is_current(run, table, key)?
                 && (!row.is_tombstone() || tree.get(..run, key)?.is_some_and(|older| !older.is_tombstone()));
             is_needed.push(keep);
-            all_bytes += row_bytes(&row);
-            needed_bytes += if keep { row_bytes(&row) } else { 0 };
+            let bytes = stored_bytes(table, &row);
+            all_bytes += bytes;
+            needed_bytes += if keep { bytes } else { 0 };
         }
         let fraction = needed_bytes as f64 / all_bytes as f64;
         if fraction >= 1.0 - min_gain || (file_bytes(table) as f64 * fraction) as u64 > supervisor(0).bytes {
@@ -232,14 +247,14 @@ impl Engine for FjallEngine {
                 }
                 spans.extend(writer.finish(&self.opener)?.map(Span::whole));
             }
-            Ok(self.commit(|tree| tree.push(spans))?)
+            Ok(self.commit(|tree| tree.push(Run { spans, is_partly_merged: false }))?)
         })?;
         self.schedule.lock().on_write(ops.len() as u64);
         Ok(())
     }
 
     fn write_space(&self, row_bytes: u64) -> u64 {
-        row_bytes + row_bytes / 8
+        row_bytes + row_bytes / 8 + self.list_bytes.load(Ordering::Relaxed)
     }
 
     fn scan(&self, range: ScanRange<'_>, visit: Visit<'_>) -> Result<(), EngineError> {
@@ -293,13 +308,15 @@ impl Engine for FjallEngine {
         if should_sample {
             // The tree must include every write that the schedule has just forgotten.
             let tree = self.tree();
-            let mut garbage = 0;
+            let mut garbage = Vec::new();
             for (run, _) in tree.runs(..) {
-                garbage += catch_panic("compact", || tree.estimate_garbage(run)).inspect_err(|error| {
-                    self.schedule.lock().on_read_error(run, error.fault, Instant::now())
-                })?;
+                let estimate = catch_panic("compact", || tree.estimate_garbage(run));
+                if let Err(error) = &estimate {
+                    self.schedule.lock().on_read_error(run, error.fault, Instant::now());
+                }
+                garbage.push(estimate?);
             }
-            self.schedule.lock().on_sampled(&tree, garbage);
+            self.schedule.lock().on_sampled(&tree, &garbage);
         }
         let Some(merge) = self.schedule.lock().next_step(&self.tree(), space, Instant::now()) else {
             return Ok(false);
@@ -321,12 +338,14 @@ impl Engine for FjallEngine {
         min_gain: f64,
         supervisor: &Supervisor,
     ) -> Result<(), EngineError> {
-        if queue.is_empty() {
-            // The oldest tables go first, because the tombstones of their rows are then no longer needed.
-            queue.extend(self.tree().tables().map(Table::id));
-            queue.reverse();
-        }
+        let is_new_pass = queue.is_empty();
+        let unvisited: BTreeSet<u64> =
+            queue.drain(..).chain(self.merged_tables.lock().take().unwrap_or_default()).collect();
+        // The oldest tables go first, because the tombstones of their rows are then no longer needed.
+        queue.extend(self.tree().tables().map(Table::id).filter(|id| is_new_pass || unvisited.contains(id)));
+        queue.reverse();
         let Some(id) = queue.pop() else { return Ok(()) };
+        *self.merged_tables.lock() = (!queue.is_empty()).then(Vec::new);
         catch_panic("reclaim space", || self.reclaim_table(id, min_gain, supervisor))
     }
 

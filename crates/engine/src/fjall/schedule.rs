@@ -5,18 +5,18 @@
 //!
 //! - A *tier*, which is a sequence of runs of similar size, has grown to [`RUNS_PER_TIER`]. A row is thus written once per
 //!   tier, and a read consults O(log n) runs. Tiers are formed as in Lucene's `LogMergePolicy`.
-//! - A third of the tree is garbage. All runs are then merged.
+//! - A third of the tree is garbage. The newest runs that hold half of it are then merged.
 //! - A scan has found mostly tombstones. A *purge* then merges all runs, but only for the keys of that scan.
 //!
 //! Merges take turns after each table, so that a large one does not hold up the small ones that writes depend on. One that
-//! fails or is ended by a restart leaves a valid tree, and is not resumed.
+//! fails or is ended by a restart continues later, from the marks that it has left on its runs.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::RangeInclusive;
 use std::time::{Duration, Instant};
 
 use super::table::{BLOCK_BYTES, file_bytes};
-use super::tree::{Keys, Run, RunId, Tree, intersection};
+use super::tree::{Garbage, Keys, Run, RunId, Tree, intersection};
 use crate::{EngineSizes, Fault, MAX_COMPACTION_FILES};
 
 const RUNS_PER_TIER: usize = 8;
@@ -57,7 +57,7 @@ pub(super) struct Merge {
 pub(super) enum Purpose {
     /// Replaces runs of this total weight with one.
     Runs { weight: u64 },
-    /// Has only one step, and can share its runs with other merges.
+    /// Can share its runs with other merges.
     Purge,
 }
 
@@ -66,6 +66,7 @@ struct RunSize {
     id: RunId,
     bytes: u64,
     largest_table: u64,
+    is_partly_merged: bool,
     /// The approximate size before compression.
     weight: u64,
 }
@@ -115,6 +116,7 @@ impl Schedule {
     /// Returns `true` if the caller should estimate the garbage, and pass it to [`Self::on_sampled`].
     pub(super) fn take_sampling(&mut self, tree: &Tree, space: u64) -> bool {
         let is_due = self.merges.is_empty()
+            && tree.runs(..).skip(1).all(|(_, run)| !run.is_partly_merged)
             && tree.bytes() >= self.min_garbage()
             && self.unsampled_bytes >= tree.bytes() / 32
             && self.merge_of_all(tree).is_some_and(|merge| merge.space <= space);
@@ -124,15 +126,27 @@ impl Schedule {
         is_due
     }
 
-    pub(super) fn on_sampled(&mut self, tree: &Tree, garbage: u64) {
-        if garbage >= self.min_garbage().max(tree.bytes() / 3) {
-            self.merges.extend(self.merge_of_all(tree));
+    /// Starts a merge if the `garbage`, which has one entry for each run, justifies it.
+    pub(super) fn on_sampled(&mut self, tree: &Tree, garbage: &[Garbage]) {
+        let total: u64 = garbage.iter().map(|run| run.replaced_bytes + run.tombstone_bytes).sum();
+        if total <= self.min_garbage().max(tree.bytes() / 3) {
+            return;
         }
+        let mut freed = 0;
+        let oldest = garbage.iter().rposition(|run| {
+            freed += run.replaced_bytes;
+            freed > total / 2
+        });
+        self.merges.extend(self.merge_of(tree, &self.run_sizes(tree)[oldest.unwrap_or(0)..]));
+        self.unsampled_bytes = u64::MAX;
     }
 
     /// Starts the merges that are due and fit in `space`. Returns the one to advance before [`Self::finish_step`].
     pub(super) fn next_step(&mut self, tree: &Tree, space: u64, now: Instant) -> Option<Merge> {
         self.unreadable.retain(|_, failed_at| now - *failed_at < UNREADABLE_BACKOFF);
+        for runs in self.run_sizes(tree).chunk_by(|_, newer| newer.is_partly_merged) {
+            self.merges.extend(self.interrupted_merge(tree, runs, self.unreserved(space)));
+        }
         for tier in self.full_tiers(tree) {
             // More merges of one size would only share the bandwidth, and hide the backlog that must slow down writes.
             let total = tier.iter().map(|run| run.weight).sum::<u64>();
@@ -153,7 +167,7 @@ impl Schedule {
     /// Ends the turn of a merge, whose `rest` is `None` if it is complete.
     pub(super) fn finish_step(&mut self, rest: Option<Merge>) {
         self.merges.pop_front();
-        self.merges.extend(rest.filter(|rest| rest.purpose != Purpose::Purge));
+        self.merges.extend(rest);
     }
 
     /// Abandons the merge whose turn it is.
@@ -192,22 +206,37 @@ impl Schedule {
             let blocks = run.tables().map(|table| table.metadata.data_block_count).sum::<u64>();
             // The minimum keeps the small writes of a quiet store in one tier.
             let weight = bytes.max(blocks * BLOCK_BYTES).max(self.sizes.write_bytes / 8);
-            RunSize { id, bytes, largest_table: run.tables().map(file_bytes).max().unwrap_or(0), weight }
+            RunSize {
+                id,
+                bytes,
+                largest_table: run.tables().map(file_bytes).max().unwrap_or(0),
+                is_partly_merged: run.is_partly_merged,
+                weight,
+            }
         };
         tree.runs(..).map(size).collect()
     }
 
+    fn is_available(&self, run: RunId) -> bool {
+        let is_merged = |merge: &Merge| merge.purpose != Purpose::Purge && merge.runs.contains(&run);
+        !self.unreadable.contains_key(&run) && !self.merges.iter().any(is_merged)
+    }
+
+    /// Returns the rest of the merge of `runs`, all but the oldest of which are partly merged, if it can continue.
+    fn interrupted_merge(&self, tree: &Tree, runs: &[RunSize], space: u64) -> Option<Merge> {
+        if runs.len() < 2 || !runs.iter().all(|run| self.is_available(run.id)) {
+            return None;
+        }
+        let mut merge = self.merge_of(tree, runs).filter(|merge| merge.space <= space)?;
+        merge.keys.start =
+            tree.runs(merge.runs.clone()).skip(1).map(|(_, run)| &run.spans[0].keys.start).min()?.clone();
+        Some(merge)
+    }
+
     /// Returns the tiers that are due, from the oldest to the newest.
     fn full_tiers(&self, tree: &Tree) -> Vec<Vec<RunSize>> {
-        let is_unavailable = |run: &RunSize| {
-            self.unreadable.contains_key(&run.id)
-                || self
-                    .merges
-                    .iter()
-                    .any(|merge| merge.purpose != Purpose::Purge && merge.runs.contains(&run.id))
-        };
         let mut tiers = Vec::new();
-        for mut rest in self.run_sizes(tree).split(is_unavailable) {
+        for mut rest in self.run_sizes(tree).split(|run| !self.is_available(run.id)) {
             while let Some(largest) = rest.iter().map(|run| run.weight).max()
                 && let Some(last) = rest.iter().rposition(|run| run.weight >= largest / TIER_SPREAD)
             {
@@ -241,20 +270,12 @@ impl Schedule {
     fn purge(&self, tree: &Tree, keys: Keys, space: u64) -> Option<Merge> {
         let table_bytes = self.table_bytes(tree);
         // A purge frees no table, so it must not use the space that is left for merges of one step.
-        if space <= self.sizes.table_bytes
-            || tree.span_count() > 2 * tree.bytes() / table_bytes + MAX_PURGE_SPANS
-        {
+        let needed = self.sizes.table_bytes + 1;
+        if space < needed || tree.span_count() > 2 * tree.bytes() / table_bytes + MAX_PURGE_SPANS {
             return None;
         }
         let runs = self.merge_of_all(tree)?.runs;
-        Some(Merge {
-            runs,
-            keys,
-            table_bytes,
-            max_space: table_bytes,
-            space: table_bytes,
-            purpose: Purpose::Purge,
-        })
+        Some(Merge { runs, keys, table_bytes, max_space: needed, space: needed, purpose: Purpose::Purge })
     }
 
     fn merge_of(&self, tree: &Tree, runs: &[RunSize]) -> Option<Merge> {

@@ -11,10 +11,8 @@ use std::time::{Duration, Instant};
 use bytes::Buf;
 use gramme_log::raw::{free_gradually, private_options};
 use lsm_tree::table::block::decoder::ParsedItem;
-use lsm_tree::table::{Block, BlockHandle, IndexBlock, KeyedBlockHandle, Writer};
-use lsm_tree::{
-    BoxedIterator, Cache, Checksum, CompressionType, DescriptorTable, InternalValue, Slice, Table,
-};
+use lsm_tree::table::{Block, BlockHandle, DataBlock, IndexBlock, Writer};
+use lsm_tree::{BoxedIterator, Cache, Checksum, CompressionType, DescriptorTable, InternalValue, Table};
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::corrupt;
@@ -24,6 +22,8 @@ use crate::Supervisor;
 
 /// The size of the rows after which a block ends.
 pub(super) const BLOCK_BYTES: u64 = 4 << 10;
+/// The size below which a value barely shrinks if it is compressed alone.
+const MIN_COMPRESSIBLE_BYTES: usize = 128;
 /// The size of the rows between two measurements of a new table, and between two pauses.
 const STEP_BYTES: u64 = 256 << 10;
 /// The number of bytes by which a table may grow before it is synced.
@@ -52,6 +52,16 @@ pub(super) fn file_bytes(table: &Table) -> u64 {
 
 pub(super) fn row_bytes(row: &InternalValue) -> u64 {
     (row.key.user_key.len() + row.value.len()) as u64
+}
+
+/// Estimates the space that a row takes in `table`.
+pub(super) fn stored_bytes(table: &Table, row: &InternalValue) -> u64 {
+    if table.metadata.data_block_compression == CompressionType::None
+        || row.value.len() < MIN_COMPRESSIBLE_BYTES
+    {
+        return row_bytes(row);
+    }
+    (row.key.user_key.len() + lz4_flex::compress(&row.value).len()) as u64
 }
 
 /// Keeps the file of a new table when the table is dropped.
@@ -146,25 +156,40 @@ fn check_trailer(table: &Path) -> io::Result<()> {
     if is_intact { Ok(()) } else { Err(corrupt(table, "the table's trailer is corrupt")) }
 }
 
-/// Returns the last key of the block at `offset`. A row ends a block with a probability proportional to its size.
-pub(super) fn key_at(table: &Table, offset: u64) -> lsm_tree::Result<Slice> {
+/// Returns the row at approximately `offset` in the file, or `None` if no block of rows is there.
+pub(super) fn row_at(table: &Table, offset: u64) -> lsm_tree::Result<Option<InternalValue>> {
     let file = File::open(&*table.path)?;
-    let partitions = read_index(&file, table.regions.tli)?;
+    let Some(handle) = block_at(&file, table, offset)? else { return Ok(None) };
+    let block = DataBlock::new(Block::from_file(&file, handle, table.metadata.data_block_compression)?);
+    let rows: Vec<InternalValue> = block.iter().map(|row| row.materialize(block.as_slice())).collect();
+    let mut ends = Vec::new();
+    let mut total = 0;
+    for row in &rows {
+        total += stored_bytes(table, row);
+        ends.push(total);
+    }
+    let position = total * (offset - *handle.offset()) / u64::from(handle.size());
+    Ok(rows.into_iter().nth(ends.partition_point(|end| *end <= position)))
+}
+
+/// Searches the partitions of a table's index for the block that contains `offset`.
+fn block_at(file: &File, table: &Table, offset: u64) -> lsm_tree::Result<Option<BlockHandle>> {
+    let partitions = read_index(file, table.regions.tli)?;
     let mut candidates = &partitions[..];
     while let Some(partition) = candidates.get(candidates.len() / 2) {
-        let blocks = read_index(&file, *partition.as_ref())?;
+        let blocks = read_index(file, *partition)?;
         match blocks.iter().find(|block| offset < *block.offset() + u64::from(block.size())) {
-            Some(block) if *block.offset() <= offset => return Ok(block.end_key().clone()),
+            Some(block) if *block.offset() <= offset => return Ok(Some(*block)),
             Some(_) => candidates = &candidates[..candidates.len() / 2],
             None => candidates = &candidates[candidates.len() / 2 + 1..],
         }
     }
-    Err(io::Error::other(format!("{} has no block at offset {offset}", table.path.display())).into())
+    Ok(None)
 }
 
-fn read_index(file: &File, handle: BlockHandle) -> lsm_tree::Result<Vec<KeyedBlockHandle>> {
+fn read_index(file: &File, handle: BlockHandle) -> lsm_tree::Result<Vec<BlockHandle>> {
     let block = IndexBlock::new(Block::from_file(file, handle, CompressionType::None)?);
-    Ok(block.iter().map(|entry| entry.materialize(block.as_slice())).collect())
+    Ok(block.iter().map(|entry| entry.materialize(block.as_slice()).into_inner()).collect())
 }
 
 /// Writes one table, and deletes it unless it is finished.

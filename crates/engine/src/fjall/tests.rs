@@ -69,6 +69,15 @@ impl Fixture {
         assert_eq!(self.usage().pending_runs, 0);
     }
 
+    fn finish_pass(&self, queue: &mut Vec<u64>, min_gain: f64) {
+        loop {
+            self.engine.reclaim(queue, min_gain, &unlimited()).expect("a step");
+            if queue.is_empty() {
+                return;
+            }
+        }
+    }
+
     fn insert(&self, write: u64) {
         self.apply((0..ROWS_PER_WRITE).map(|at| put(write * ROWS_PER_WRITE + at)));
     }
@@ -183,6 +192,86 @@ fn deletes_free_space_without_further_writes() {
         fixture.settle();
         assert!(fixture.usage().bytes < before * (110 - percent) / 100, "{percent} %: {:?}", fixture.usage());
     }
+}
+
+#[test]
+fn merge_survives_frequent_restarts() {
+    let mut fixture = Fixture::new(SIZES);
+    for run in 1..=8 {
+        fixture.apply((0..3 * ROWS_PER_WRITE).map(|at| put(run << 20 | at)));
+    }
+    for _ in 0..15 {
+        fixture.step(u64::MAX);
+        fixture.step(u64::MAX);
+        fixture.reopen();
+    }
+    assert_eq!(fixture.runs(), 1);
+}
+
+fn compressible(number: u64) -> EngineOp {
+    EngineOp::Put(hash(number).into(), vec![0; 4_200])
+}
+
+#[test]
+fn garbage_among_compressible_rows_is_freed() {
+    for is_reclaimed in [false, true] {
+        let mut fixture = Fixture::new(SIZES);
+        for run in 0..8 {
+            fixture.apply((0..8).flat_map(|at| [put(8 * run + at), compressible(100 + 8 * run + at)]));
+        }
+        fixture.settle();
+        let before = fixture.usage().bytes;
+        fixture.apply((0..64).map(|number| EngineOp::Remove(hash(number).into())));
+        if is_reclaimed {
+            fixture.finish_pass(&mut Vec::new(), 0.3);
+        } else {
+            fixture.settle();
+        }
+        assert!(fixture.usage().bytes < before / 3, "{:?} after {before}", fixture.usage());
+    }
+}
+
+#[test]
+fn overwrites_of_recent_keys_do_not_rewrite_old_ones() {
+    let mut fixture = Fixture::new(SIZES);
+    fixture.apply((1_000..1_100).map(put));
+    for _ in 0..6 {
+        fixture.load(0..1);
+    }
+    assert!(fixture.engine.tree().locate(0).is_some());
+}
+
+#[test]
+fn long_tombstones_are_garbage() {
+    let mut fixture = Fixture::new(SIZES);
+    fixture.apply((0..100).map(|number| EngineOp::Remove(hash(number).repeat(20))));
+    fixture.settle();
+    assert_eq!(fixture.files(), 0);
+}
+
+#[test]
+fn purge_continues_beyond_one_table() {
+    let mut fixture = Fixture::new(SIZES);
+    fixture.load(0..3);
+    fixture.apply([EngineOp::Remove(vec![u8::MAX; 9])]);
+    fixture.engine.schedule.lock().request_purge(fixture.engine.tree().keys());
+    while fixture.step(u64::MAX) {}
+    assert_eq!(fixture.runs(), 1);
+}
+
+#[test]
+fn pass_visits_tables_that_merges_create_meanwhile() {
+    let mut fixture = Fixture::new(SIZES);
+    for write in 0..8 {
+        fixture.insert(write);
+    }
+    fixture.step(u64::MAX);
+    fixture.apply((0..8 * ROWS_PER_WRITE).step_by(5).map(|number| EngineOp::Remove(hash(number).into())));
+    let mut queue = Vec::new();
+    fixture.engine.reclaim(&mut queue, 0.01, &unlimited()).expect("a step");
+    fixture.settle();
+    fixture.finish_pass(&mut queue, 0.01);
+    assert!(fixture.usage().bytes < 15 * WRITE_BYTES / 2, "{:?}", fixture.usage());
 }
 
 #[test]

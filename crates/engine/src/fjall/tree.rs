@@ -21,8 +21,6 @@ use super::table::{self, TableOpener, file_bytes};
 
 /// The number of rows from which the garbage is estimated. The standard error is at most 3 % of the tree.
 const SAMPLES: u64 = 256;
-/// The approximate size of a tombstone in a table.
-const TOMBSTONE_BYTES: u64 = 24;
 
 pub(super) type Keys = Range<Slice>;
 /// Identifies a run while the engine is open. Newer runs have higher numbers.
@@ -51,9 +49,20 @@ impl Span {
     }
 }
 
-#[derive(Clone, Default)]
-pub(super) struct Run {
-    spans: Vec<Span>,
+/// The estimated space that merges can free in one run.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Garbage {
+    /// The rows that no read reaches. A merge with the newer runs drops them.
+    pub(super) replaced_bytes: u64,
+    /// The other tombstones, which only a merge with all older runs drops.
+    pub(super) tombstone_bytes: u64,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Run<T = Table> {
+    pub(super) spans: Vec<Span<T>>,
+    /// Whether the keys before the first span have been merged into an older run, and the others should follow.
+    pub(super) is_partly_merged: bool,
 }
 
 impl Run {
@@ -107,21 +116,25 @@ impl Tree {
         let mut tables = BTreeMap::new();
         for run in &list.runs {
             let mut spans = Vec::new();
-            for span in run {
+            for span in &run.spans {
                 let table = match tables.entry(span.table.id) {
                     Entry::Occupied(entry) => entry.into_mut(),
                     Entry::Vacant(entry) => entry.insert(opener.open(span.table)?),
                 };
                 spans.push(Span { table: table.clone(), keys: span.keys.clone() });
             }
-            tree.push(spans);
+            tree.push(Run { spans, is_partly_merged: run.is_partly_merged });
         }
         Ok(tree)
     }
 
     pub(super) fn to_list(&self) -> TableList {
         let listed = |span: &Span| Span { table: table::listed(&span.table), keys: span.keys.clone() };
-        TableList { runs: self.runs.values().map(|run| run.spans.iter().map(listed).collect()).collect() }
+        let run = |run: &Run| Run {
+            spans: run.spans.iter().map(listed).collect(),
+            is_partly_merged: run.is_partly_merged,
+        };
+        TableList { runs: self.runs.values().map(run).collect() }
     }
 
     /// Returns some of the runs, from the oldest to the newest.
@@ -202,34 +215,44 @@ impl Tree {
         MvccStream::new(Merger::new(sources))
     }
 
-    /// Estimates the space of one run that a merge of all runs would free, from rows at even distances in its files.
-    pub(super) fn estimate_garbage(&self, id: RunId) -> lsm_tree::Result<u64> {
+    /// Estimates the garbage of a run from rows at even distances in its files.
+    pub(super) fn estimate_garbage(&self, id: RunId) -> lsm_tree::Result<Garbage> {
         let run = &self.runs[&id];
         let bytes = run.tables().map(file_bytes).sum::<u64>();
         let samples = (SAMPLES * bytes).div_ceil(self.bytes());
         let distance = run.tables().map(|table| table.metadata.file_size).sum::<u64>().div_ceil(samples);
         let mut offset = distance / 2;
-        let mut garbage = 0;
+        let mut garbage = Garbage::default();
         for table in run.tables() {
             // This is the size of only the blocks that hold rows.
             let data_bytes = table.metadata.file_size;
-            garbage += data_bytes.min(table.metadata.tombstone_count * TOMBSTONE_BYTES);
             while offset < data_bytes {
-                if !self.is_current(id, table, &table::key_at(table, offset)?)? {
-                    garbage += bytes / samples;
+                if let Some(row) = table::row_at(table, offset)? {
+                    if !self.is_current(id, table, &row.key.user_key)? {
+                        garbage.replaced_bytes += bytes / samples;
+                    } else if row.is_tombstone() {
+                        garbage.tombstone_bytes += bytes / samples;
+                    }
                 }
                 offset += distance;
             }
             offset -= data_bytes;
         }
-        Ok(garbage.min(bytes))
+        Ok(garbage)
     }
 
     /// Adds the newest run.
-    pub(super) fn push(&mut self, spans: Vec<Span>) {
-        if !spans.is_empty() {
-            self.runs.insert(self.next_run, Run { spans });
+    pub(super) fn push(&mut self, run: Run) {
+        if !run.spans.is_empty() {
+            self.runs.insert(self.next_run, run);
             self.next_run += 1;
+        }
+    }
+
+    /// Records that `runs` are being merged into the oldest of them.
+    pub(super) fn mark_merge(&mut self, runs: RangeInclusive<RunId>) {
+        for (_, run) in self.runs.range_mut(runs).skip(1) {
+            run.is_partly_merged = true;
         }
     }
 
