@@ -441,7 +441,7 @@ impl Committer {
             let policy = self.shared.policy;
             let sizes = self.shared.sizes();
             let may_commit = policy.may_commit(&sizes, bytes.max(DISK_CHECK_INTERVAL_BYTES));
-            self.compaction_lag = SpacePolicy::compaction_lag(&sizes);
+            self.compaction_lag = SpacePolicy::compaction_lag(&sizes).max(policy.reclaim_lag(&sizes));
             self.disk_checked_at = may_commit.then(Instant::now);
             self.bytes_since_disk_check = 0;
         }

@@ -27,6 +27,8 @@ const STALL_RUNS: u64 = 60;
 const RUNS_PER_DOUBLING: u64 = 12;
 /// The number of pending runs at which checkpoints stop. The second half of them is left for deletes.
 const MAX_RUNS: u64 = 200;
+/// The lag just before overwrites are rejected, which equals that of compactions at [`STALL_RUNS`].
+const MAX_RECLAIM_LAG: f64 = 10.0;
 /// The least amount of space that an early checkpoint or a pass over the tables must be expected to free.
 const MIN_GAIN_BYTES: u64 = 256 << 10;
 
@@ -111,8 +113,13 @@ impl SpacePolicy {
     /// Returns the space that the engine needs to absorb overwrites indefinitely: a compaction, and the garbage that
     /// accumulates until the next one.
     fn working_space(&self, sizes: &Sizes) -> u64 {
-        let Usage { compaction_bytes, table_bytes, .. } = sizes.engine;
-        compaction_bytes + compaction_bytes.min(10 * self.max_buffered).max(self.min_free + table_bytes)
+        let compaction = sizes.engine.compaction_bytes;
+        compaction + compaction.min(10 * self.max_buffered).max(self.left_by_compactions(sizes))
+    }
+
+    /// Returns the space for the copy of a table, and for the writes that arrive during a compaction.
+    fn left_by_compactions(&self, sizes: &Sizes) -> u64 {
+        self.min_free + sizes.engine.table_bytes + sizes.engine.compaction_bytes.min(2 * self.max_buffered)
     }
 
     /// Returns `true` if the store should free space at the cost of more work.
@@ -178,7 +185,7 @@ impl SpacePolicy {
     /// leave enough to reclaim that space if it fails.
     pub(crate) fn compaction_space(&self, sizes: &Sizes) -> u64 {
         let for_one_table = self.allowance(sizes).bytes.min(self.table_bytes);
-        for_one_table.max(spare(sizes).saturating_sub(self.min_free + sizes.engine.table_bytes))
+        for_one_table.max(spare(sizes).saturating_sub(self.left_by_compactions(sizes)))
     }
 
     /// Returns how far compactions lag behind. The lag rises from 0 to 1 at [`BACKLOG_RUNS`], and then doubles with every
@@ -188,6 +195,18 @@ impl SpacePolicy {
         let share = |from: u64, to: u64, unit: u64| (runs.clamp(from, to) - from) as f64 / unit as f64;
         share(SLOW_RUNS, BACKLOG_RUNS, BACKLOG_RUNS - SLOW_RUNS)
             * share(BACKLOG_RUNS, STALL_RUNS, RUNS_PER_DOUBLING).exp2()
+    }
+
+    /// Returns how far the reclaiming of garbage lags behind, on the scale of [`Self::compaction_lag`]. Overwrites thus slow
+    /// down to the speed of a pass before they would be rejected.
+    pub(crate) fn reclaim_lag(&self, sizes: &Sizes) -> f64 {
+        if !sizes.is_reclaiming && self.reclaim(sizes).is_none() {
+            return 0.0;
+        }
+        let start = self.working_space(sizes);
+        let end = self.min_free + sizes.engine.table_bytes;
+        let used = (start - spare(sizes).clamp(end, start)) as f64 / (start - end).max(1) as f64;
+        MAX_RECLAIM_LAG * used * used
     }
 
     /// Returns the limits for compactions and for copies of tables. They leave space only for the log, because they give

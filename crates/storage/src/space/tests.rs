@@ -277,3 +277,17 @@ fn commit_waits_only_for_a_checkpoint_that_it_would_prevent() {
     };
     assert_eq!([100 * MIB, 13 * MIB, 5 * MIB].map(may_commit), [true, false, true]);
 }
+
+#[test]
+fn writes_slow_down_while_garbage_takes_their_space() {
+    let policy = SpacePolicy::new(&Options::new(None, 0));
+    let engine =
+        Usage { bytes: 9_000 * MIB, table_bytes: 64 * MIB, compaction_bytes: 564 * MIB, ..Usage::default() };
+    let lag =
+        |free, garbage| policy.reclaim_lag(&Sizes { free: free * MIB, garbage, engine, ..Sizes::default() });
+    assert_eq!(
+        [2_000, 1_128, 628, 128, 0].map(|free| (10.0 * lag(free, 500 * MIB)) as u64),
+        [0, 0, 25, 100, 100]
+    );
+    assert_eq!(lag(128, 0) as u64, 0, "a delay would not help");
+}
