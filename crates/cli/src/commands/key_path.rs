@@ -1,5 +1,7 @@
 //! Builds request paths from `BUCKET/KEY` arguments, and detects a forgotten `--type`.
 
+use gramme_admin::backup::PropertiesBody;
+use gramme_admin::index::IndexesResponse;
 use gramme_admin::sanitize::encode_segment;
 use gramme_config::exit::{USAGE, exit_error};
 use gramme_object::{BucketType, REDIS_DATABASES, STRICT_TYPE};
@@ -80,7 +82,7 @@ pub(crate) fn check_other_types(client: &HttpClient, name: &KeyName) -> anyhow::
     Ok(())
 }
 
-/// Checks the name of a key to put like [`check_other_types`]. Also fails if its bucket has keys only in another type.
+/// Checks the name of a key to put like [`check_other_types`]. Also fails if its bucket is in use only in another type.
 pub(crate) fn check_written_name(client: &HttpClient, name: &KeyName) -> anyhow::Result<()> {
     if !is_untyped_and_absent(client, name) {
         return Ok(());
@@ -156,7 +158,19 @@ fn look_up_bucket(client: &HttpClient, bucket_type: BucketType, bucket: &str) ->
     }
 }
 
-/// Fails if `bucket` was given without a type, and has keys only in another type. Warns if the meant type is uncertain.
+/// Returns `true` if a bucket is known to have an index, or other properties than its type.
+fn is_configured(client: &HttpClient, bucket_type: BucketType, bucket: &str) -> bool {
+    let path = TypeArg { given: Some(bucket_type) }.path(bucket);
+    let Ok(own) = client.get_json::<PropertiesBody>(&format!("{path}/props")) else { return false };
+    let inherited = client.get_json::<PropertiesBody>(&format!("/types/{bucket_type}/props"));
+    inherited.is_ok_and(|inherited| {
+        inherited.props.iter().any(|(name, value)| own.props.get(name).is_some_and(|own| own != value))
+    }) || client
+        .get_json::<IndexesResponse>(&format!("{path}/indexes"))
+        .is_ok_and(|found| !found.indexes.is_empty())
+}
+
+/// Fails if `bucket` was given without a type, and is in use only in another type. Warns if the meant type is uncertain.
 pub(crate) fn check_bucket_type(client: &HttpClient, type_arg: TypeArg, bucket: &str) -> anyhow::Result<()> {
     if type_arg.given.is_some() {
         return Ok(());
@@ -168,10 +182,13 @@ fn search_other_buckets(client: &HttpClient, bucket: &str, in_implied: Lookup) -
     let implied = BucketType::implied_by(bucket.as_bytes());
     let mut doubt = None;
     for other in other_types(bucket) {
-        match (look_up_bucket(client, other, bucket), in_implied) {
-            (Lookup::Found, Lookup::Absent) => {
-                return Err(forgotten_type_error(&format!("the bucket '{bucket}'"), other, implied));
-            }
+        let in_other = look_up_bucket(client, other, bucket);
+        let is_configured_only_there =
+            || is_configured(client, other, bucket) && !is_configured(client, implied, bucket);
+        if in_implied == Lookup::Absent && (in_other == Lookup::Found || is_configured_only_there()) {
+            return Err(forgotten_type_error(&format!("the bucket '{bucket}'"), other, implied));
+        }
+        match (in_other, in_implied) {
             (Lookup::Found, _) => doubt = Some(format!("it has keys in `{other}`")),
             // A database's number leaves no doubt.
             (Lookup::Failed, Lookup::Absent | Lookup::Failed) if implied == BucketType::Default => {

@@ -123,6 +123,10 @@ fn commands_name_forgotten_type() -> anyhow::Result<()> {
             expect(&cluster, &format!("{command} {option}"), 0, "")?;
         }
     }
+    for (bucket, setup) in [("a", "props a ttl=1h"), ("b", "index create b by-a --field a")] {
+        expect(&cluster, &format!("{setup} --type lww"), 0, "")?;
+        expect(&cluster, &format!("put {bucket}/first v"), 2, "--type lww")?;
+    }
     Ok(())
 }
 
@@ -143,11 +147,12 @@ fn keys_with_similar_names_are_not_confused() -> anyhow::Result<()> {
     for selection in ["--key 0/session", "--bucket 0"] {
         run(
             &format!("restore {saved} {selection} --existing replace"),
-            4,
+            6,
             "cannot see 1 of the strict keys",
         )?;
         run("get 0/session --type default", 0, "newer")?;
     }
+    redis.expect("DEL session lock", ":2|")?;
     run("props 0 strict_keys=session", 0, "")?;
     redis.expect("GET session", "$5|other|")?;
     redis.expect("SET api/users 1", "+OK|")?;

@@ -86,15 +86,13 @@ impl Totals {
 
     /// Fails if keys were written that Redis clients cannot see.
     pub(super) fn check_visible(&self) -> anyhow::Result<()> {
-        if self.hidden == 0 {
-            return Ok(());
-        }
-        let message = format!(
+        ensure!(
+            self.hidden == 0,
             "all keys were processed, but Redis clients cannot see {} of the strict keys, because no pattern matches \
              them; run `gramme props DATABASE strict_keys=PATTERNS`",
             self.hidden
         );
-        Err(exit_error(REJECTED, message))
+        Ok(())
     }
 
     pub(super) fn has_expired_keys(&self) -> bool {
