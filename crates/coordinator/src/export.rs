@@ -250,7 +250,7 @@ impl Coordinator {
             Err(error) => return self.respond_export(local.cx, id, Response::ExportRange(Err(error)), now),
         };
         let Some(export) = self.exports.get_mut(id) else { return debug_panic!("the export has ended") };
-        let is_late = now >= export.deadline();
+        let is_late = export.remaining_ms(local.cx) <= export.timeout_ms / 2;
         let Stage::Reading(DraftPage { page, divergent, .. }) = &mut export.stage else {
             return debug_panic!("the export has no rows");
         };

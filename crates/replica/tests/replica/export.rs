@@ -122,7 +122,7 @@ fn export_reads_key_if_owners_differ() {
 }
 
 #[test]
-fn export_past_its_deadline_ends_at_last_key_read() {
+fn export_past_half_of_timeout_ends_at_last_key_read() {
     let (mut harness, partition, (_, object)) = stored();
     let keys =
         (0..).map(|name: u32| Key::new(key().bucket_type(), "other", name.to_string()).expect("a key"));
@@ -132,7 +132,6 @@ fn export_past_its_deadline_ends_at_last_key_read() {
     harness.reply_rows(B, rows.clone(), u64::MAX);
     harness.now += SECOND / 2;
     harness.reply_rows(C, rows, u64::MAX);
-    harness.now += SECOND / 2;
     harness.reply_to_export_get(&object);
     let page = harness.take_export_page();
     let [(hash, key, _)] = &page.rows[..] else { panic!("{page:?}") };
