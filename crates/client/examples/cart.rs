@@ -2,7 +2,7 @@
 //! is lost.
 //!
 //! ```text
-//! cargo dev --dir /tmp/gramme-demo   # in one terminal
+//! cargo dev --dir /tmp/gramme-demo   # in one terminal, from the repository root
 //! cargo run --package gramme-client --example cart -- /tmp/gramme-demo/cluster.json
 //! ```
 #![allow(clippy::print_stdout, reason = "examples print to standard output")]

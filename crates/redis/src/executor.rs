@@ -18,7 +18,7 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
@@ -27,11 +27,11 @@ use gramme_base::debug_panic;
 use gramme_connections::reservation::MemoryTimeout;
 use gramme_connections::turns;
 use gramme_object::{Command, Expiry, Key, Projection, WriteOp};
-use gramme_quorum::{DEFAULT_TIMEOUT_MS, GetError, GetOptions, PutError, RetryClass};
+use gramme_quorum::{GetError, GetOptions, PutError};
 use gramme_resp::Reply;
 use gramme_runtime::driver::Handle;
-use gramme_runtime::metrics::{Operation, Rejection};
-use gramme_runtime::requests::{self, MIN_RUN_TIMEOUT_MS, RequestError};
+use gramme_runtime::metrics::Rejection;
+use gramme_runtime::requests::{self, RequestError};
 
 use crate::diagnostics::SlowestRequest;
 use crate::error::{
@@ -46,11 +46,6 @@ use crate::scripts::{ScriptRun, is_script};
 use crate::server::Server;
 use crate::session::{KeyTypes, Session};
 use crate::transaction::{Watch, WatchedKey, WatchedVersion};
-
-/// The maximum number of retries of a read or write on an overloaded node. With linear backoff, the retries take
-/// three seconds in total.
-const MAX_BUSY_RETRIES: u32 = 16;
-const BUSY_BACKOFF_STEP: Duration = Duration::from_millis(22);
 
 /// The executor of one batch of commands from a connection.
 pub(crate) struct Executor<'a> {
@@ -113,33 +108,6 @@ impl Progress {
             Self::Done { .. } => None,
             Self::NeedsMemory { bytes } => Some(*bytes),
         }
-    }
-}
-
-/// The attempts of a read or write whose coordinator or replicas are overloaded. They share one request timeout, so that a
-/// write cannot start after a client has waited for that long. A wait for admission that times out leaves no time for a retry.
-struct Attempts {
-    started_at: tokio::time::Instant,
-    retries: u32,
-    /// The timeout of the next attempt.
-    timeout_ms: u32,
-}
-
-impl Attempts {
-    fn start() -> Self {
-        Self { started_at: tokio::time::Instant::now(), retries: 0, timeout_ms: DEFAULT_TIMEOUT_MS }
-    }
-
-    /// Waits until the next attempt is due. Returns `false` if there must be none.
-    async fn back_off(&mut self) -> bool {
-        if self.retries == MAX_BUSY_RETRIES {
-            return false;
-        }
-        self.retries += 1;
-        Box::pin(tokio::time::sleep(BUSY_BACKOFF_STEP * self.retries)).await;
-        let elapsed_ms = u32::try_from(self.started_at.elapsed().as_millis()).unwrap_or(u32::MAX);
-        self.timeout_ms = DEFAULT_TIMEOUT_MS.saturating_sub(elapsed_ms);
-        self.timeout_ms >= MIN_RUN_TIMEOUT_MS
     }
 }
 
@@ -498,16 +466,12 @@ impl<'a> Executor<'a> {
     }
 
     /// Applies `commands` to a key with one put, retrying while the node is overloaded.
-    ///
-    /// Retrying is safe because an overloaded node has not started the write. It is needed because a client
-    /// cannot retry a single command of a pipeline.
     pub(crate) async fn write(
         &self,
         key: &Key,
         commands: &[&Command],
     ) -> Result<gramme_api::PutResult, RequestError> {
-        let mut attempts = Attempts::start();
-        loop {
+        let attempt = |timeout_ms| {
             let change = WriteOp::Commands(commands.iter().copied().cloned().collect());
             // A coordinator that lacks the connection's last write must read it first. Otherwise, that write
             // would override an increment.
@@ -517,21 +481,14 @@ impl<'a> Executor<'a> {
             let mut put =
                 ClientPut { change, context, read_options: options, ..ClientPut::new(key.clone(), None) };
             put.options.may_share_token = true;
-            put.options.timeout_ms = attempts.timeout_ms;
+            put.options.timeout_ms = timeout_ms;
             if let Some(version) = self.required_version() {
                 put.precondition = version.condition.clone();
                 put.covered_by = Some(version.context.clone());
             }
-            match requests::write(self.handle, put).await {
-                Err(RequestError::Put(error)) if error.retry_class() == RetryClass::Overloaded => {
-                    if !attempts.back_off().await {
-                        self.handle.shared.record_retries_exhausted(Operation::put);
-                        return Err(RequestError::Put(error));
-                    }
-                }
-                outcome => return outcome,
-            }
-        }
+            put
+        };
+        requests::write_patiently(self.handle, attempt).await
     }
 
     async fn read(&self, key: &Key, projection: Option<&Projection>) -> Result<Option<Entry>, RequestError> {
@@ -546,20 +503,11 @@ impl<'a> Executor<'a> {
         key: &Key,
         projection: Option<&Projection>,
     ) -> Result<gramme_api::GetResult, RequestError> {
-        let mut attempts = Attempts::start();
-        loop {
-            let options = GetOptions { timeout_ms: attempts.timeout_ms, ..self.read_options(key) };
-            let get = ClientGet { projection: projection.cloned(), ..ClientGet::new(key.clone(), options) };
-            match requests::read(self.handle, get).await {
-                Err(RequestError::Get(error)) if error.is_overload() => {
-                    if !attempts.back_off().await {
-                        self.handle.shared.record_retries_exhausted(Operation::get);
-                        return Err(RequestError::Get(error));
-                    }
-                }
-                outcome => return outcome,
-            }
-        }
+        let attempt = |timeout_ms| {
+            let options = GetOptions { timeout_ms, ..self.read_options(key) };
+            ClientGet { projection: projection.cloned(), ..ClientGet::new(key.clone(), options) }
+        };
+        requests::read_patiently(self.handle, attempt).await
     }
 
     fn read_options(&self, key: &Key) -> GetOptions {
@@ -610,27 +558,5 @@ impl<'a> Executor<'a> {
             self.recent_writes.forget(key);
         }
         from_request_error(failed)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[tokio::test(start_paused = true)]
-    async fn retries_end_within_one_request_timeout() {
-        // An overloaded node can reject an attempt at any time before the attempt's timeout.
-        for wait_ms in [0, 100, 1_900, 3_900, 4_900] {
-            let mut attempts = Attempts::start();
-            loop {
-                let ends_at = attempts.started_at.elapsed().as_millis() + u128::from(attempts.timeout_ms);
-                assert!(ends_at <= DEFAULT_TIMEOUT_MS.into(), "{ends_at} ms with waits of {wait_ms} ms");
-                tokio::time::sleep(Duration::from_millis(wait_ms.min(attempts.timeout_ms).into())).await;
-                if !attempts.back_off().await {
-                    break;
-                }
-            }
-            assert_eq!(attempts.retries == MAX_BUSY_RETRIES, wait_ms == 0, "{wait_ms}");
-        }
     }
 }

@@ -1,8 +1,8 @@
 //! Decides when a request that is sent through a [`Handle`](super::Handle) may enter its shard.
 //!
 //! A coordinator rejects the requests that exceed its limit, whichever client has caused the load. Requests therefore
-//! wait here first, each for one permit from one [`FairPool`]. The permit travels with the request, so a canceled request
-//! counts for as long as the shard has it. No caller ever holds a permit, so waiting cannot deadlock.
+//! wait here first, in [`FairPool`]s. The permit travels with the request, so a canceled request counts for as long as the
+//! shard has it. No caller of the handle ever holds a permit, so waiting cannot deadlock.
 //!
 //! The data of a waiting request is charged to its connection. A connection has about one waiting request, because
 //! pipelines follow [`Admission::concurrency`].
@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use gramme_admission::{FairPool, Permit};
 use gramme_api::ClientRequest;
+use gramme_quorum::DEFAULT_TIMEOUT_MS;
 use gramme_step::max_requests_per_shard;
 use tokio::time::Instant;
 
@@ -28,12 +29,21 @@ const MAX_CONCURRENT_PAGES: u64 = 21;
 const MAX_QUEUED_REQUESTS: u64 = 4_096;
 /// The number of requests that may wait in addition to those of the connections, such as the pages of abandoned listings.
 const EXTRA_WAITING_REQUESTS: u64 = 16_384;
+/// The maximum number of retries of a read or write on an overloaded node. With linear backoff, the retries take
+/// three seconds in total.
+const MAX_BUSY_RETRIES: u32 = 16;
+const BUSY_BACKOFF_STEP: Duration = Duration::from_millis(22);
+/// The longest wait of a request that has no deadline of its own, in milliseconds.
+const MAX_PATIENT_WAIT_MS: u32 = 60_000;
 
 /// The permits for the requests of a node.
 pub(super) struct Admission {
     shards: Vec<ShardPools>,
     /// A permit covers one page, so a slow client holds none, and a short `SCAN` does not wait for a long `KEYS`.
     pages: Arc<FairPool<ClientId>>,
+    /// The share of the running requests for those that can wait for long. More of them would only queue in the shards,
+    /// where their timeouts run.
+    patient: Arc<FairPool<ClientId>>,
     /// The requests that wait with a deadline. Further ones are rejected at once.
     waiting: Arc<FairPool<ClientId>>,
     /// The number of gets, puts and queries of clients that wait or run.
@@ -52,6 +62,8 @@ struct ShardPools {
 pub(super) enum RequestPermit {
     /// The permit of a client's get, put or query, which ends when the response is received.
     Running { _permit: Permit<ClientId>, _load: LoadGuard },
+    /// The permit of a request without a deadline, which ends with its last attempt.
+    Patient { _share: Permit<ClientId>, _permit: Permit<ClientId>, _load: LoadGuard },
     /// The permit of a listing page, which ends when the response is received.
     Page { _permit: Permit<ClientId> },
     /// The permit of any other request, which ends when the shard takes the request.
@@ -83,6 +95,7 @@ impl Admission {
         Self {
             shards: (0..shards).map(pools).collect(),
             pages: FairPool::new(MAX_CONCURRENT_PAGES),
+            patient: FairPool::new(max_requests.div_ceil(3) as u64),
             // One client may have all connections, but cannot use a whole pool.
             waiting: FairPool::new(2 * (max_connections + max_requests) as u64 + EXTRA_WAITING_REQUESTS),
             load: Arc::default(),
@@ -92,7 +105,7 @@ impl Admission {
 
     /// Waits until `request` may enter `shard`. Returns `None` if it is too late, or if too many requests wait.
     ///
-    /// The wait is deducted from the timeout of a get, put or query, so that a write cannot start after its client has
+    /// The wait is deducted from the request's timeout, so that a write cannot start after its client has
     /// given up. `is_internal` is whether the node itself sends the request.
     pub(super) async fn admit(
         &self,
@@ -102,14 +115,13 @@ impl Admission {
         request: &mut ClientRequest,
     ) -> Option<RequestPermit> {
         let pools = &self.shards[shard];
-        // The waits are boxed to keep the future of every request small.
         let timeout_ms = match request {
             ClientRequest::Get(get) if !is_internal => &mut get.options.timeout_ms,
             ClientRequest::Put(put) if !is_internal => &mut put.options.timeout_ms,
             ClientRequest::Range(query) if !is_internal => &mut query.options.timeout_ms,
             ClientRequest::IndexQuery(query) if !is_internal => &mut query.timeout_ms,
             ClientRequest::ListKeys(page) => {
-                let permit = Box::pin(self.wait(&self.pages, client, page.timeout_ms)).await?;
+                let permit = self.acquire(&self.pages, client, &mut page.timeout_ms).await?;
                 return Some(RequestPermit::Page { _permit: permit });
             }
             _ => {
@@ -118,27 +130,39 @@ impl Admission {
             }
         };
         let load = LoadGuard::new(&self.load);
-        if let Some(permit) = pools.running.try_acquire(client.clone(), 1) {
-            return Some(RequestPermit::Running { _permit: permit, _load: load });
-        }
-        let started_at = Instant::now();
-        let max_wait_ms = *timeout_ms - MIN_RUN_TIMEOUT_MS.min(timeout_ms.div_ceil(2));
-        let permit = Box::pin(self.wait(&pools.running, client, max_wait_ms)).await?;
-        // The task can run long after its permit was granted, as when the process was paused.
-        *timeout_ms -=
-            u32::try_from(started_at.elapsed().as_millis()).ok().filter(|ms| *ms <= max_wait_ms)?;
+        let permit = self.acquire(&pools.running, client, timeout_ms).await?;
         Some(RequestPermit::Running { _permit: permit, _load: load })
     }
 
-    async fn wait(
+    /// Like [`Self::admit`], for a get or put whose timeout starts only when it is admitted.
+    pub(super) async fn admit_patient(&self, shard: usize, client: &ClientId) -> Option<RequestPermit> {
+        let load = LoadGuard::new(&self.load);
+        let mut timeout_ms = MAX_PATIENT_WAIT_MS + MIN_RUN_TIMEOUT_MS;
+        let share = self.acquire(&self.patient, client, &mut timeout_ms).await?;
+        let permit = self.acquire(&self.shards[shard].running, client, &mut timeout_ms).await?;
+        Some(RequestPermit::Patient { _share: share, _permit: permit, _load: load })
+    }
+
+    /// Takes a permit from `pool`, and deducts any wait from `timeout_ms`.
+    async fn acquire(
         &self,
         pool: &Arc<FairPool<ClientId>>,
         client: &ClientId,
-        max_wait_ms: u32,
+        timeout_ms: &mut u32,
     ) -> Option<Permit<ClientId>> {
+        if let Some(permit) = pool.try_acquire(client.clone(), 1) {
+            return Some(permit);
+        }
         let _waiting = self.waiting.try_acquire(client.clone(), 1)?;
+        let started_at = Instant::now();
+        let max_wait_ms = *timeout_ms - MIN_RUN_TIMEOUT_MS.min(timeout_ms.div_ceil(2));
         let max_wait = Duration::from_millis(max_wait_ms.into());
-        tokio::time::timeout(max_wait, pool.acquire(client.clone(), 1)).await.ok()
+        // The wait is boxed to keep the future of every request small.
+        let permit = Box::pin(tokio::time::timeout(max_wait, pool.acquire(client.clone(), 1))).await.ok()?;
+        // The task can run long after its permit was granted, as when the process was paused.
+        *timeout_ms -=
+            u32::try_from(started_at.elapsed().as_millis()).ok().filter(|ms| *ms <= max_wait_ms)?;
+        Some(permit)
     }
 
     /// Returns the number of `wanted` requests that a connection of `client` should send together, which is at least one.
@@ -155,6 +179,33 @@ impl Admission {
         let running: u64 = self.shards.iter().map(|pools| pools.running.used_by(client)).sum();
         let for_light_client = (self.max_requests.saturating_sub(load) / 64).saturating_sub(running);
         wanted.min(for_any_client.max(for_light_client) as usize)
+    }
+}
+
+/// The attempts of a read or write whose coordinator or replicas are overloaded. They share one request timeout, so that a
+/// write cannot start after a client has waited for that long.
+pub(super) struct Attempts {
+    started_at: Instant,
+    retries: u32,
+    /// The timeout of the next attempt.
+    pub(super) timeout_ms: u32,
+}
+
+impl Attempts {
+    pub(super) fn start() -> Self {
+        Self { started_at: Instant::now(), retries: 0, timeout_ms: DEFAULT_TIMEOUT_MS }
+    }
+
+    /// Waits until the next attempt is due. Returns `false` if there must be none.
+    pub(super) async fn back_off(&mut self) -> bool {
+        if self.retries == MAX_BUSY_RETRIES {
+            return false;
+        }
+        self.retries += 1;
+        Box::pin(tokio::time::sleep(BUSY_BACKOFF_STEP * self.retries)).await;
+        let elapsed_ms = u32::try_from(self.started_at.elapsed().as_millis()).unwrap_or(u32::MAX);
+        self.timeout_ms = DEFAULT_TIMEOUT_MS.saturating_sub(elapsed_ms);
+        self.timeout_ms >= MIN_RUN_TIMEOUT_MS
     }
 }
 
@@ -222,6 +273,35 @@ mod tests {
         drop(running);
         assert_eq!(waiting.await.expect("a permit").timeout_ms, 1_100);
         assert_idle(&admission);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn patient_requests_use_quarter_of_limit_and_wait_for_minute() {
+        let admission = Admission::new(48, 1, 1);
+        let client = user("a");
+        let admit = || admission.admit_patient(0, &client);
+        let running = Vec::from_iter(std::iter::from_fn(|| admit().now_or_never().flatten()));
+        assert_eq!(running.len(), 12);
+        let started_at = Instant::now();
+        assert!(admit().await.is_none());
+        assert_eq!(started_at.elapsed().as_secs(), 60);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn retries_end_within_one_request_timeout() {
+        // An overloaded node can reject an attempt at any time before the attempt's timeout.
+        for wait_ms in [0, 100, 1_900, 3_900, 4_900] {
+            let mut attempts = Attempts::start();
+            loop {
+                let ends_at = attempts.started_at.elapsed().as_millis() + u128::from(attempts.timeout_ms);
+                assert!(ends_at <= DEFAULT_TIMEOUT_MS.into(), "{ends_at} ms with waits of {wait_ms} ms");
+                tokio::time::sleep(Duration::from_millis(wait_ms.min(attempts.timeout_ms).into())).await;
+                if !attempts.back_off().await {
+                    break;
+                }
+            }
+            assert_eq!(attempts.retries == MAX_BUSY_RETRIES, wait_ms == 0, "{wait_ms}");
+        }
     }
 
     #[tokio::test(start_paused = true)]

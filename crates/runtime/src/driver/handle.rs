@@ -16,7 +16,7 @@ use gramme_connections::reservation::ClientMemory;
 use gramme_connections::{ClientId, PauseSignal, turns};
 use gramme_object::REDIS_TYPE;
 use gramme_pubsub::Broker;
-use gramme_quorum::{GetError, PutError};
+use gramme_quorum::{DEFAULT_TIMEOUT_MS, GetError, PutError, RetryClass};
 use gramme_replica::{ClientRoutes, Replica};
 use gramme_ring::NodeId;
 use gramme_wire::client::RingReply;
@@ -24,7 +24,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use super::admission::Admission;
+use super::admission::{Admission, Attempts};
 use super::disk::Commits;
 use super::disk_monitor::DiskMonitor;
 use super::peers::PeerSnapshot;
@@ -428,7 +428,9 @@ impl Handle {
             connection.set_has_started(true);
         }
         let response =
-            request_queue::send_request(&self.queues.workers, shard, request, permit, self.interface).await?;
+            request_queue::send_request(&self.queues.workers, shard, request, permit, self.interface)
+                .await?
+                .response;
         if let Some((subject, started_at)) = subject {
             subject.observe(
                 &self.shared,
@@ -440,6 +442,41 @@ impl Handle {
             );
         }
         // One task can receive many responses at once, and each may take long to render.
+        turns::yield_if_due().await;
+        Some(response)
+    }
+
+    /// Sends a get or put for a client that states no timeout and cannot retry it, as in a Redis pipeline.
+    ///
+    /// The request waits for admission for up to a minute. It then keeps its permit while it is retried because its
+    /// coordinator or replicas are overloaded. `attempt` creates the request from the rest of the default timeout, in
+    /// milliseconds.
+    pub(crate) async fn request_patiently(&self, attempt: impl Fn(u32) -> ClientRequest) -> Option<Response> {
+        let mut request = attempt(DEFAULT_TIMEOUT_MS);
+        let operation = Operation::from_request(&request);
+        let shard = self.queues.replica.shard_of(&request);
+        let Some(mut permit) = self.queues.admission.admit_patient(shard, &self.client_id).await else {
+            self.shared.record_retries_exhausted(operation);
+            return Some(self.reject(&request));
+        };
+        let mut attempts = Attempts::start();
+        let response = loop {
+            let sent =
+                request_queue::send_request(&self.queues.workers, shard, request, permit, self.interface)
+                    .await?;
+            // An overloaded node has not started the write.
+            match &sent.response {
+                Response::Get(Err(error)) if error.is_overload() => {}
+                Response::Put(Err(error)) if error.retry_class() == RetryClass::Overloaded => {}
+                _ => break sent.response,
+            }
+            if !attempts.back_off().await {
+                self.shared.record_retries_exhausted(operation);
+                break sent.response;
+            }
+            request = attempt(attempts.timeout_ms);
+            permit = sent.permit?;
+        };
         turns::yield_if_due().await;
         Some(response)
     }

@@ -26,9 +26,9 @@ thread_local! {
 pub(super) type RequestQueue = mpsc::UnboundedSender<QueuedRequest>;
 
 /// A response on its way to the requesting task. The permit limits these, because their memory is not reserved yet.
-struct Completion {
-    response: Response,
-    _permit: Option<RequestPermit>,
+pub(super) struct Completion {
+    pub(super) response: Response,
+    pub(super) permit: Option<RequestPermit>,
 }
 
 /// A client request on its way to a shard, with its reply channel.
@@ -69,12 +69,12 @@ pub(super) async fn send_request(
     request: ClientRequest,
     permit: RequestPermit,
     interface: Option<Interface>,
-) -> Option<Response> {
+) -> Option<Completion> {
     let (to, response_rx) = oneshot::channel();
     let (worker, via) = WORKER.with_borrow(Clone::clone).unzip();
     let reply = Reply { to, via, permit: Some(permit), interface };
     queues[worker.unwrap_or(shard)].send(QueuedRequest { shard, request, reply }).ok()?;
-    response_rx.await.ok().map(|completion| completion.response)
+    response_rx.await.ok()
 }
 
 impl Reply {
@@ -91,7 +91,7 @@ impl Reply {
     }
 
     pub(super) fn send(self, response: Response) {
-        let response = Completion { response, _permit: self.permit };
+        let response = Completion { response, permit: self.permit };
         match self.via {
             Some(queue) => drop(queue.send((self.to, response))),
             None => deliver((self.to, response)),

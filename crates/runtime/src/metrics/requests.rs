@@ -222,7 +222,7 @@ impl Shared {
     }
 
     /// Counts a request as failed because the Redis interface has stopped retrying it.
-    pub fn record_retries_exhausted(&self, operation: Operation) {
+    pub(crate) fn record_retries_exhausted(&self, operation: Operation) {
         self.record_outcome(Interface::Redis, operation, Outcome::error, Duration::ZERO);
     }
 

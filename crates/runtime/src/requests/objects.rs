@@ -32,6 +32,14 @@ pub async fn read(handle: &Handle, get: ClientGet) -> Result<GetResult, RequestE
     get_result(handle.request(ClientRequest::Get(get)).await)
 }
 
+/// Reads a key, waiting and retrying during an overload. `attempt` creates the get from a timeout in milliseconds.
+pub async fn read_patiently(
+    handle: &Handle,
+    attempt: impl Fn(u32) -> ClientGet,
+) -> Result<GetResult, RequestError> {
+    get_result(handle.request_patiently(move |timeout_ms| ClientRequest::Get(attempt(timeout_ms))).await)
+}
+
 /// Reads a key once it differs from the state that `precondition` describes, or after `wait_ms` milliseconds.
 /// Dropping the future cancels the watch.
 pub async fn watch_key(
@@ -60,15 +68,27 @@ fn get_result(response: Option<Response>) -> Result<GetResult, RequestError> {
 
 /// Sends a client's write, delete or touch of a key to the local node, and waits for the result.
 pub async fn write(handle: &Handle, put: ClientPut) -> Result<PutResult, RequestError> {
-    match handle.request(ClientRequest::Put(Box::new(put))).await {
+    put_result(handle.request(ClientRequest::Put(Box::new(put))).await)
+}
+
+/// Writes a key, waiting and retrying during an overload. `attempt` creates the put from a timeout in milliseconds.
+pub async fn write_patiently(
+    handle: &Handle,
+    attempt: impl Fn(u32) -> ClientPut,
+) -> Result<PutResult, RequestError> {
+    put_result(
+        handle.request_patiently(move |timeout_ms| ClientRequest::Put(Box::new(attempt(timeout_ms)))).await,
+    )
+}
+
+fn put_result(response: Option<Response>) -> Result<PutResult, RequestError> {
+    match response {
         Some(Response::Put(result)) => result.map_err(RequestError::Put),
         _ => Err(RequestError::ShuttingDown { is_write: true }),
     }
 }
 
 /// Reads the next page of a key listing.
-///
-/// If the node is reading too many pages, first waits for up to the request's timeout.
 pub async fn keys_page(handle: &Handle, keys: ClientListKeys) -> Result<KeysPage, RequestError> {
     match handle.request(ClientRequest::ListKeys(keys)).await {
         Some(Response::ListKeys(result)) => result.map_err(RequestError::Get),
