@@ -113,7 +113,7 @@ pub(crate) struct Committer {
     /// The time at which the space policy last allowed a commit.
     disk_checked_at: Option<Instant>,
     bytes_since_disk_check: u64,
-    /// The lag of compactions at the last disk check.
+    /// The lag of compactions or of reclaiming at the last disk check.
     compaction_lag: f64,
 }
 

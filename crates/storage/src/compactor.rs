@@ -98,6 +98,10 @@ impl Compactor {
         while !self.shared.is_stopping.load(Ordering::Acquire) && !self.shared.has_failed() {
             self.shared.adjust_reserve();
             let has_compacted = self.compact();
+            // A step of a compaction adds a table to the pass, which must still advance.
+            if has_compacted && self.pass.is_some() {
+                self.reclaim();
+            }
             if !self.reclaim() && !has_compacted {
                 std::thread::park_timeout(SPACE_CHECK_INTERVAL);
             }

@@ -198,7 +198,7 @@ impl SpacePolicy {
     }
 
     /// Returns how far the reclaiming of garbage lags behind, on the scale of [`Self::compaction_lag`]. Overwrites thus slow
-    /// down to the speed of a pass before they would be rejected.
+    /// down before they would be rejected.
     pub(crate) fn reclaim_lag(&self, sizes: &Sizes) -> f64 {
         if !sizes.is_reclaiming && self.reclaim(sizes).is_none() {
             return 0.0;

@@ -180,7 +180,7 @@ fn corrupt_block_seen_only_by_merge_is_found_on_restart() {
     let mut fixture = TestStore::new(EngineKind::Fjall);
     for round in 0..3 {
         for key in 0..20 {
-            fixture.put(&format!("large-{key}"), 100_000 + round, true);
+            fixture.put(&format!("large-{round}-{key}"), 100_000 + round, true);
         }
         fixture.close_and_open();
     }

@@ -116,7 +116,7 @@ impl Schedule {
     /// Returns `true` if the caller should estimate the garbage, and pass it to [`Self::on_sampled`].
     pub(super) fn take_sampling(&mut self, tree: &Tree, space: u64) -> bool {
         let is_due = self.merges.is_empty()
-            && tree.runs(..).skip(1).all(|(_, run)| !run.is_partly_merged)
+            && tree.runs(..).all(|(_, run)| !run.is_partly_merged)
             && tree.bytes() >= self.min_garbage()
             && self.unsampled_bytes >= tree.bytes() / 32
             && self.merge_of_all(tree).is_some_and(|merge| merge.space <= space);

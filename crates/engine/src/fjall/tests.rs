@@ -208,6 +208,20 @@ fn merge_survives_frequent_restarts() {
     assert_eq!(fixture.runs(), 1);
 }
 
+#[test]
+fn merge_that_loses_its_oldest_run_does_not_extend_to_older_one() {
+    let mut fixture = Fixture::new(SIZES);
+    fixture.apply((1_000..1_300).map(put));
+    for write in 0..8 {
+        fixture.insert(write);
+    }
+    fixture.step(u64::MAX);
+    let keys = fixture.engine.tree().keys();
+    fixture.engine.commit(|tree| tree.replace_keys(1..=1, &keys, None)).expect("a new list");
+    fixture.settle();
+    assert_eq!(fixture.runs(), 2);
+}
+
 fn compressible(number: u64) -> EngineOp {
     EngineOp::Put(hash(number).into(), vec![0; 4_200])
 }

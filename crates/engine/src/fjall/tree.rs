@@ -123,8 +123,10 @@ impl Tree {
                 };
                 spans.push(Span { table: table.clone(), keys: span.keys.clone() });
             }
-            tree.push(Run { spans, is_partly_merged: run.is_partly_merged });
+            tree.runs.insert(tree.next_run, Run { spans, is_partly_merged: run.is_partly_merged });
+            tree.next_run += 1;
         }
+        tree.remove_empty_runs();
         Ok(tree)
     }
 
@@ -243,10 +245,9 @@ impl Tree {
 
     /// Adds the newest run.
     pub(super) fn push(&mut self, run: Run) {
-        if !run.spans.is_empty() {
-            self.runs.insert(self.next_run, run);
-            self.next_run += 1;
-        }
+        self.runs.insert(self.next_run, run);
+        self.next_run += 1;
+        self.remove_empty_runs();
     }
 
     /// Records that `runs` are being merged into the oldest of them.
@@ -263,7 +264,7 @@ impl Tree {
             run.replace_keys(keys, merged.take());
         }
         assert!(merged.is_none(), "only the thread that merges runs removes them");
-        self.runs.retain(|_, run| !run.spans.is_empty());
+        self.remove_empty_runs();
     }
 
     /// Replaces a table with a `copy` of some of its rows, which is `None` if it has none.
@@ -278,6 +279,16 @@ impl Tree {
                 None => run.spans.retain(|span| span.table.id() != id),
             }
         }
-        self.runs.retain(|_, run| !run.spans.is_empty());
+        self.remove_empty_runs();
+    }
+
+    /// Removes the runs without spans. If one was the target of a merge, the next run takes its place.
+    fn remove_empty_runs(&mut self) {
+        let mut has_target = false;
+        self.runs.retain(|_, run| {
+            run.is_partly_merged &= has_target;
+            has_target = run.is_partly_merged || !run.spans.is_empty();
+            !run.spans.is_empty()
+        });
     }
 }

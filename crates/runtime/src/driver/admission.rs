@@ -2,7 +2,7 @@
 //!
 //! A coordinator rejects the requests that exceed its limit, whichever client has caused the load. Requests therefore
 //! wait here first, in [`FairPool`]s. The permit travels with the request, so a canceled request counts for as long as the
-//! shard has it. No caller of the handle ever holds a permit, so waiting cannot deadlock.
+//! shard has it. No caller of the handle ever holds a permit, and pools are taken in one order, so waiting cannot deadlock.
 //!
 //! The data of a waiting request is charged to its connection. A connection has about one waiting request, because
 //! pipelines follow [`Admission::concurrency`].
