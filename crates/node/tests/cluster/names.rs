@@ -153,7 +153,7 @@ fn keys_with_similar_names_are_not_confused() -> anyhow::Result<()> {
         run("get 0/session --type default", 0, "newer")?;
     }
     redis.expect("DEL session lock", ":2|")?;
-    run("props 0 strict_keys=session", 0, "")?;
+    run("props 0 --type redis strict_keys=session", 0, "")?;
     redis.expect("GET session", "$5|other|")?;
     redis.expect("SET api/users 1", "+OK|")?;
     run("delete api/users", 2, "Name it as 0/api/users")?;
