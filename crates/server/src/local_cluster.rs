@@ -153,7 +153,7 @@ impl LocalCluster {
     /// replica, so requests can fail while several nodes are stopped. If it is already running, this method only waits.
     ///
     /// During a network partition, the node returns to its side, and this method waits only for connections within each
-    /// side. A node that is alone on its side then fails all reads and writes, even with quorums of one.
+    /// side. A node that is alone on its side then serves only quorums of one, after three seconds.
     ///
     /// # Errors
     /// Fails if another process has taken one of the node's ports, or if the nodes are not ready within 60 seconds.
@@ -173,7 +173,8 @@ impl LocalCluster {
     ///
     /// The given nodes stay connected to each other: in a cluster of five, `isolate([3, 4])` creates sides of three and two
     /// nodes. Another call splits the existing sides further. All datagrams between the sides are silently dropped until you
-    /// call [`heal`](Self::heal), also if nodes restart. Every node still serves its HTTP, Redis and native clients.
+    /// call [`heal`](Self::heal), also if nodes restart. Clients still reach every node, but one that has no quorum for any
+    /// Redis database closes its Redis port until shortly after the network partition.
     ///
     /// # Errors
     /// Fails without changing anything if `indexes` contains no node or all nodes. Also fails if the nodes have not detected

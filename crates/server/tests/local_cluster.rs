@@ -49,6 +49,15 @@ async fn data_survives_restart_of_all_nodes() {
 /// The timeout of requests that a network partition prevents from succeeding.
 const SHORT_TIMEOUT: Duration = Duration::from_millis(300);
 
+async fn wait_for_redis_port(node: &LocalNode, is_open: bool) {
+    let poll = async {
+        while redis(node).is_ok() != is_open {
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(120), poll).await.unwrap();
+}
+
 async fn sorted_values(get: Get) -> Vec<String> {
     let response = get.await.unwrap();
     let mut values: Vec<_> =
@@ -70,14 +79,14 @@ async fn isolated_node_serves_clients_and_converges_after_heal() {
     assert!(minority.get("ann").timeout(SHORT_TIMEOUT).await.is_err());
     assert_eq!(sorted_values(majority.get("ann")).await, ["pen"]);
     assert_eq!(sorted_values(minority.get("ann").r(Quorum::One)).await, ["ink"]);
-    let pong: String = redis::cmd("PING").query(&mut redis(cluster.node(2)).unwrap()).unwrap();
-    assert_eq!(pong, "PONG");
+    wait_for_redis_port(cluster.node(2), false).await;
 
     cluster.heal().await.unwrap();
     for index in 0..3 {
         let carts = cluster.client_via(index).await.unwrap().bucket("carts");
         assert_eq!(sorted_values(carts.get("ann").r(Quorum::One)).await, ["ink", "pen"], "node {index}");
     }
+    wait_for_redis_port(cluster.node(2), true).await;
 }
 
 #[tokio::test]
@@ -116,7 +125,7 @@ async fn node_that_starts_during_network_partition_is_isolated() {
 
     cluster.client_via(0).await.unwrap().bucket("carts").put("ann", "pen").await.unwrap();
     let minority = cluster.client_via(2).await.unwrap().bucket("carts");
-    assert!(minority.get("ann").r(Quorum::One).timeout(SHORT_TIMEOUT).await.is_err());
+    assert!(minority.get("ann").timeout(SHORT_TIMEOUT).await.is_err());
 
     // A stopped node does not keep `heal` waiting.
     cluster.stop_node(1).await.unwrap();
