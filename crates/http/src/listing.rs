@@ -72,10 +72,16 @@ pub(crate) async fn keys(
         }
         Some("any") => {
             Key::new(&bucket.bucket_type, &bucket.bucket, b"-")?;
-            let search = any_key(handle, &bucket.bucket_type, Some(&bucket.bucket), params.get.timeout_ms);
+            // With less time for a page, missing replicas cause their own error.
+            let page_timeout_ms = params.get.timeout_ms.div_ceil(2);
+            let search = any_key(handle, &bucket.bucket_type, Some(&bucket.bucket), page_timeout_ms);
             let result =
                 tokio::time::timeout(Duration::from_millis(params.get.timeout_ms.into()), search).await;
-            let key = result.unwrap_or(Err(RequestError::Get(GetError::Overloaded)))?;
+            let key = result.map_err(|_| {
+                let message =
+                    "no key was found in time, but not all data was read; retry with a longer `timeout`";
+                HttpError::new(StatusCode::SERVICE_UNAVAILABLE, "search-timeout", message)
+            })??;
             return Ok(json_response(ListingWriter::new(false).chunk(key.as_slice(), true).into()));
         }
         Some("true") => false,

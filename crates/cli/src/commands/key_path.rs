@@ -1,5 +1,7 @@
 //! Builds request paths from `BUCKET/KEY` arguments, and detects a forgotten `--type`.
 
+use std::time::Duration;
+
 use gramme_admin::backup::PropertiesBody;
 use gramme_admin::index::IndexesResponse;
 use gramme_admin::sanitize::encode_segment;
@@ -13,6 +15,8 @@ use crate::logging::print_stderr;
 
 /// The timeout for looking up a name in one bucket type, in milliseconds. A command must not depend on other keys' quorums.
 const LOOKUP_TIMEOUT_MS: u32 = 500;
+/// The timeout for finding any key of a bucket, in milliseconds.
+const SEARCH_TIMEOUT_MS: u32 = 2_000;
 
 pub(crate) fn explain_path(name: &KeyName) -> String {
     let [bucket, key] = [&name.path.bucket, &name.path.key].map(|part| encode_segment(part.as_bytes()));
@@ -38,6 +42,9 @@ enum Lookup {
     Found,
     /// The key has no value, or the user cannot mean it, because it is invalid or forbidden.
     Absent,
+    /// The cluster has too much data to search in time.
+    Unfinished,
+    /// Replicas are unavailable. This alone must not prevent a write.
     Failed,
 }
 
@@ -136,7 +143,7 @@ fn search_other_types(client: &HttpClient, name: &KeyName) -> anyhow::Result<Loo
     for other in other_types(&name.path.bucket) {
         match look_up(client, other, &name.path) {
             Lookup::Found => return Err(forgotten_type_error(&name.to_string(), other, name.bucket_type())),
-            Lookup::Failed => result = Lookup::Failed,
+            Lookup::Unfinished | Lookup::Failed => result = Lookup::Failed,
             Lookup::Absent => {}
         }
     }
@@ -145,15 +152,17 @@ fn search_other_types(client: &HttpClient, name: &KeyName) -> anyhow::Result<Loo
 
 fn look_up_bucket(client: &HttpClient, bucket_type: BucketType, bucket: &str) -> Lookup {
     let path = format!(
-        "{}/keys?keys=any&timeout={LOOKUP_TIMEOUT_MS}",
+        "{}/keys?keys=any&timeout={SEARCH_TIMEOUT_MS}",
         TypeArg { given: Some(bucket_type) }.path(bucket)
     );
-    let Ok(response) = client.send(&HttpRequest { method: "GET", path, ..HttpRequest::default() }) else {
+    let request = HttpRequest { method: "GET", path, ..HttpRequest::default() };
+    let Ok(response) = client.send_within(&request, Duration::from_millis(SEARCH_TIMEOUT_MS.into())) else {
         return Lookup::Failed;
     };
     match (response.status, serde_json::from_slice(&response.body)) {
         (200, Ok(Listing { keys })) if !keys.is_empty() => Lookup::Found,
         (200 | 400..=404, _) => Lookup::Absent,
+        _ if response.has_error_code("search-timeout") => Lookup::Unfinished,
         _ => Lookup::Failed,
     }
 }
@@ -170,7 +179,7 @@ fn is_configured(client: &HttpClient, bucket_type: BucketType, bucket: &str) -> 
         .is_ok_and(|found| !found.indexes.is_empty())
 }
 
-/// Fails if `bucket` was given without a type, and is in use only in another type. Warns if the meant type is uncertain.
+/// Fails if `bucket` was given without a type, and may be in use only in another type. Warns if it is in use in both.
 pub(crate) fn check_bucket_type(client: &HttpClient, type_arg: TypeArg, bucket: &str) -> anyhow::Result<()> {
     if type_arg.given.is_some() {
         return Ok(());
@@ -180,21 +189,33 @@ pub(crate) fn check_bucket_type(client: &HttpClient, type_arg: TypeArg, bucket: 
 
 fn search_other_buckets(client: &HttpClient, bucket: &str, in_implied: Lookup) -> anyhow::Result<()> {
     let implied = BucketType::implied_by(bucket.as_bytes());
+    let in_others: Vec<_> = std::thread::scope(|scope| {
+        let searches: Vec<_> = other_types(bucket)
+            .map(|other| scope.spawn(move || look_up_bucket(client, other, bucket)))
+            .collect();
+        searches.into_iter().map(|search| search.join().unwrap_or(Lookup::Failed)).collect()
+    });
+    let is_in_use = in_implied == Lookup::Found || is_configured(client, implied, bucket);
     let mut doubt = None;
-    for other in other_types(bucket) {
-        let in_other = look_up_bucket(client, other, bucket);
-        let is_configured_only_there =
-            || is_configured(client, other, bucket) && !is_configured(client, implied, bucket);
-        if in_implied == Lookup::Absent && (in_other == Lookup::Found || is_configured_only_there()) {
+    for (other, in_other) in other_types(bucket).zip(&in_others) {
+        let has_keys = *in_other == Lookup::Found;
+        if has_keys && in_implied == Lookup::Found {
+            doubt = Some(format!("it has keys in `{other}`"));
+        } else if has_keys || (!is_in_use && is_configured(client, other, bucket)) {
             return Err(forgotten_type_error(&format!("the bucket '{bucket}'"), other, implied));
         }
-        match (in_other, in_implied) {
-            (Lookup::Found, _) => doubt = Some(format!("it has keys in `{other}`")),
-            // A database's number leaves no doubt.
-            (Lookup::Failed, Lookup::Absent | Lookup::Failed) if implied == BucketType::Default => {
-                doubt.get_or_insert_with(|| "the other types could not be checked".to_owned());
-            }
-            (Lookup::Failed | Lookup::Absent, _) => {}
+    }
+    // A database's number leaves no doubt.
+    if !is_in_use && implied == BucketType::Default {
+        if in_others.contains(&Lookup::Unfinished) {
+            let message = format!(
+                "the search for the type of the bucket '{bucket}' timed out; nothing was changed. Add --type {implied}, or \
+                 the bucket's type if it has another"
+            );
+            return Err(exit_error(USAGE, message));
+        }
+        if in_others.contains(&Lookup::Failed) {
+            doubt = Some("the other types could not be checked".to_owned());
         }
     }
     if let Some(doubt) = doubt {
@@ -203,4 +224,65 @@ fn search_other_buckets(client: &HttpClient, bucket: &str, in_implied: Lookup) -
         ));
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::{BufRead, BufReader, Write};
+    use std::net::TcpListener;
+
+    use super::*;
+    use crate::cli::Endpoint;
+
+    const FOUND: &str = "200 -\r\n\r\n{\"keys\":[\"k\"]}";
+    const EMPTY: &str = "200 -\r\n\r\n{\"keys\":[]}";
+    const TOO_LARGE: &str = "503 -\r\n\r\n{\"error\":\"search-timeout\",\"message\":\"\"}";
+    const NO_QUORUM: &str = "503 -\r\n\r\n{\"error\":\"unavailable\",\"message\":\"\"}";
+
+    /// Returns a client of a server that gives these responses to searches in two types, and finds nothing else.
+    fn client(in_default: &'static str, in_lww: &'static str) -> HttpClient {
+        let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
+        let endpoint = Endpoint::from_address(&listener.local_addr().expect("an address").to_string());
+        std::thread::spawn(move || {
+            for mut stream in listener.incoming().flatten() {
+                let lines = BufReader::new(&stream).lines().map_while(Result::ok);
+                let head: String = lines.take_while(|line| !line.is_empty()).collect();
+                let response = match head.split_once("/buckets/b/keys?keys=any") {
+                    Some(("GET /types/default", _)) => in_default,
+                    Some(("GET /types/lww", _)) => in_lww,
+                    _ => "404 -\r\n\r\n",
+                };
+                let _ = write!(stream, "HTTP/1.0 {response}");
+            }
+        });
+        HttpClient::new(&endpoint, Duration::from_secs(60)).expect("a client")
+    }
+
+    #[test]
+    fn type_is_not_guessed_after_unfinished_search() {
+        for (in_default, in_lww, advice) in [
+            (TOO_LARGE, FOUND, Some("--type lww")),
+            (NO_QUORUM, FOUND, Some("--type lww")),
+            (TOO_LARGE, TOO_LARGE, Some("--type default")),
+            (EMPTY, TOO_LARGE, Some("--type default")),
+            (FOUND, TOO_LARGE, None),
+            (TOO_LARGE, EMPTY, None),
+            (NO_QUORUM, NO_QUORUM, None),
+        ] {
+            let client = client(in_default, in_lww);
+            let check = |given| {
+                let type_arg = TypeArg { given };
+                let name = KeyName { path: "b/new".parse().expect("a name"), type_arg, hidden: false };
+                [check_written_name(&client, &name), check_bucket_type(&client, type_arg, "b")]
+            };
+            for result in check(None) {
+                match (result, advice) {
+                    (Ok(()), None) => {}
+                    (Err(error), Some(advice)) if error.to_string().contains(advice) => {}
+                    (result, _) => panic!("{in_default:?} and {in_lww:?} gave {result:?}"),
+                }
+            }
+            assert!(check(Some(BucketType::Default)).iter().all(Result::is_ok));
+        }
+    }
 }
