@@ -129,7 +129,10 @@ impl TableList {
             return Err(invalid());
         }
         let Some(runs) = content.strip_prefix(HEADER) else {
-            return Err(io::Error::other(format!("{} needs a newer version of Gramme", path.display())));
+            return Err(io::Error::other(format!(
+                "{} was written by another version of Gramme",
+                path.display()
+            )));
         };
         Self::decode(runs).ok_or_else(invalid)
     }
