@@ -41,7 +41,7 @@ pub(crate) struct Shard {
 
 impl Shard {
     /// Creates an idle shard.
-    pub(crate) fn new(cx: StepContext, store: ShardStore, memory: InFlightMemory) -> Self {
+    pub(crate) fn new(cx: StepContext, store: ShardStore, scrub: Scrub, memory: InFlightMemory) -> Self {
         Self {
             cx,
             store,
@@ -49,7 +49,7 @@ impl Shard {
             handoff: HintedHandoff::default(),
             anti_entropy: AntiEntropy::default(),
             cleanup: PartitionCleanup::default(),
-            scrub: Scrub::default(),
+            scrub,
             deferred: DeferredRequests::default(),
             probes: Probes::default(),
             is_active: false,

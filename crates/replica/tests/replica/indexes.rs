@@ -19,6 +19,7 @@ use crate::harness::*;
 use crate::hints::version;
 use crate::layouts::transfer_away;
 use crate::peers::SECOND;
+use crate::scrub::{LARGE_STORE_ROWS, fill_large_store};
 
 fn index_name(key: &Key) -> IndexName {
     IndexName::new(key.bucket_type(), key.bucket(), "i").expect("a name")
@@ -316,6 +317,18 @@ fn check_replaces_build_that_lacks_row() {
     harness.index_rows.clear();
     harness.drive(70 * SECOND, |_, _, _| None);
     assert_eq!((harness.replica.stats().index_builds, harness.scan_index()), (2, Ok(1)));
+}
+
+#[test]
+fn check_after_restart_follows_scrub() {
+    let mut before = with_index(3);
+    fill_large_store(&mut before);
+    let mut harness = before.restart_with_index(before.disk.clone());
+    let checked_rows = |harness: &Harness| harness.scanned_rows - harness.replica.stats().scrub_rows;
+    harness.drive(10 * SECOND, |_, _, _| None);
+    assert!(checked_rows(&harness) < LARGE_STORE_ROWS);
+    harness.drive(50 * SECOND, |_, _, _| None);
+    assert!(checked_rows(&harness) >= LARGE_STORE_ROWS);
 }
 
 /// The node misses the drop, and learns only of the second index.
