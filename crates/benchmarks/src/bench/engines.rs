@@ -12,6 +12,7 @@ use xtask::run::markdown;
 
 use super::common::BenchResult;
 use super::common::{cpu_time_ms, wait_until_idle};
+use super::servers::start_dev;
 
 const ENGINES: [&str; 2] = ["sled", "fjall"];
 /// The maximum number of keys to read. These keys are spread across the whole store.
@@ -41,11 +42,10 @@ pub(super) fn run(gramme: &Path, keys: u64, only: Option<&str>) -> anyhow::Resul
 
 fn measure(gramme: &Path, engine: &str, keys: u64) -> anyhow::Result<Vec<String>> {
     let temporary = tempfile::tempdir()?;
-    let mut dev = TestCluster::builder(1)
-        .binary(gramme)
-        .directory(&temporary.path().join("cluster"))
-        .engine(engine)
-        .start_dev(&[])?;
+    let mut dev = start_dev(
+        gramme,
+        TestCluster::builder(1).directory(&temporary.path().join("cluster")).engine(engine),
+    )?;
     let load = |dev: &TestCluster, workload, keys: u64| {
         let all = ["--once", "--prefix", "stored", "--concurrency", "64", "--workload", workload, "--keys"];
         BenchResult::run(gramme, dev, &[&all[..], &[&keys.to_string()]].concat())

@@ -28,7 +28,7 @@ use clap::{Args as ClapArgs, Subcommand};
 use xtask::run::build;
 
 use self::common::RowSelection;
-use self::servers::Comparison;
+use self::servers::{Comparison, MAX_WORKER_THREADS, WORKER_THREADS};
 
 #[derive(Debug, ClapArgs)]
 #[command(args_conflicts_with_subcommands = true)]
@@ -36,6 +36,10 @@ pub(crate) struct Args {
     /// Measure this `gramme` binary instead of building one
     #[arg(long, global = true, value_name = "PROGRAM")]
     binary: Option<PathBuf>,
+    /// Number of worker threads per node (default: one per core, as in production)
+    #[arg(long, global = true, value_name = "N")]
+    #[arg(value_parser = clap::value_parser!(u8).range(1..=i64::from(MAX_WORKER_THREADS)))]
+    worker_threads: Option<u8>,
     #[command(subcommand)]
     what: Option<BenchCommand>,
     #[command(flatten)]
@@ -145,6 +149,9 @@ enum BenchCommand {
 }
 
 pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
+    if let Some(threads) = args.worker_threads {
+        WORKER_THREADS.get_or_init(|| threads);
+    }
     let gramme = || args.binary.clone().map_or_else(gramme, Ok);
     match &args.what {
         None => table::run(&gramme()?, &args.rows),
