@@ -271,8 +271,8 @@ impl Entry<Proposal> {
 
     /// Returns `true` if the operation may decide without a read, because this node's version has the current
     /// ballot (rule 6). Scripts always read, or one that changes nothing would run twice.
-    fn can_skip_read(&self, local: &ShardContext<'_>) -> bool {
-        let rank = local.store.cached(&self.hashed_key).and_then(|cached| cached.object.rank());
+    fn can_skip_read(&self, local: &mut ShardContext<'_>) -> bool {
+        let rank = local.store.load_if_cached(&self.hashed_key).and_then(|cached| cached.object.rank());
         rank.is_some_and(|rank| rank.ballot == self.ballot || planted!(StrictSkipReadAlways))
             && !is_strict_read(&self.put)
             && !self.put.mutation.has_scripts()

@@ -12,6 +12,7 @@ mod grpc;
 mod indexes;
 mod instructions;
 mod load;
+mod memory;
 mod mixed;
 mod movement;
 mod nodes;
@@ -95,6 +96,12 @@ enum BenchCommand {
         #[arg(long, default_value = "60")]
         rounds: NonZeroUsize,
     },
+    /// Measure the memory of a node after 200,000 keys of 1 kB were written, read and backed up
+    Memory {
+        /// Also measure this `gramme` binary
+        #[arg(long, value_name = "PROGRAM")]
+        against: Option<PathBuf>,
+    },
     /// Compare the cost of commands on collections of 10 and 10,000 members
     Collections {
         #[command(flatten)]
@@ -170,6 +177,7 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
         Some(BenchCommand::Mixed { comparison, keys, rounds }) => {
             mixed::run(&comparison.programs(&gramme()?), keys.get(), rounds.get())
         }
+        Some(BenchCommand::Memory { against }) => memory::run(&gramme()?, against.as_deref()),
         Some(BenchCommand::Collections { comparison, rounds }) => {
             collections::run(&comparison.programs(&gramme()?), rounds.get())
         }

@@ -264,8 +264,14 @@ impl ShardStore {
         self.cache.queued() + cx.commits.waiter_count() + self.scans.len() >= cx.limits.pending_reads
     }
 
-    /// Returns the newest state of a cached key. A key that was loaded in this step is always cached.
+    /// Returns the newest state of a key that is staged or was loaded in this step. For other keys, it may return `None`.
     pub fn cached(&self, hashed_key: &HashedKey) -> Option<&CachedObject> {
+        self.cache.cached(hashed_key)
+    }
+
+    /// Loads a key for the rest of this step if that needs no disk read, and returns its newest state.
+    pub fn load_if_cached(&mut self, hashed_key: &HashedKey) -> Option<&CachedObject> {
+        self.cache.decode(hashed_key);
         self.cache.cached(hashed_key)
     }
 

@@ -305,7 +305,7 @@ impl ShardContext<'_> {
         // A recovering peer may have lost the row instead, which makes its earlier reports invalid.
         if !self.store.owns(hashed_key.partition)
             || !self.cluster.peers.is_quorum_eligible(peer, self.cx.now.monotonic)
-            || self.store.cached(hashed_key).is_some_and(|cached| cached.stored != *stored)
+            || self.store.cache.stored(hashed_key).is_some_and(|newest| *newest != stored[..])
         {
             return false;
         }
