@@ -45,7 +45,7 @@ pub struct CachedObject {
 
 impl CachedObject {
     /// Returns the object's digest, as added to its Merkle leaf or to its target's hint totals.
-    pub(crate) fn digest(&self, key: &Key) -> Digest {
+    pub fn digest(&self, key: &Key) -> Digest {
         self.digest.unwrap_or_else(|| digest_of(key, &self.object))
     }
 

@@ -280,7 +280,7 @@ impl AntiEntropy {
         let seen_set_partitions = self.full_sync_targets(local, id);
         let Some(peer) = self.peers.get_mut(&id) else { return debug_panic!("the peer is unknown") };
         let full_syncs =
-            seen_set_partitions.iter().filter_map(|partition| FullSync::start(local, *partition));
+            seen_set_partitions.iter().filter_map(|partition| FullSync::start(local, id, *partition));
         let partitions = PartitionTable::new(full_syncs);
         let mut exchange = Exchange { started_at: local.cx.now.monotonic, partitions, ..Exchange::default() };
         let digest = combined_digest(&local.shared_with(id));
@@ -508,7 +508,8 @@ impl AntiEntropy {
         let Some(Exchange { comparisons, row_requests, .. }) = self.exchange_with(peer) else { return };
         let Some(comparison) = comparisons.get_mut(&number) else { return };
         let Ok(page) = result else { return self.skip(local, peer, number) };
-        let ScanBound { hash: last, key: last_key } = through(&page, comparison.last);
+        comparison.scanned_through = through(&page, comparison.last);
+        let ScanBound { hash: last, key: last_key } = comparison.scanned_through.clone();
         let bytes = page.rows.iter().map(|(_, stored)| stored.len() as u64).sum::<u64>();
         local.cx.stats.anti_entropy_compared_bytes += bytes;
         comparison.rows = page.rows;
@@ -558,7 +559,7 @@ impl AntiEntropy {
         }
         // A page costs the bytes read or the bytes transferred, whichever is more. The former are already charged.
         let compared = comparison.rows.iter().map(|(_, stored)| stored.len() as u64).sum::<u64>();
-        comparison.on_reply(reply);
+        comparison.on_reply(local, number, reply);
         for (hashed_key, stored) in comparison.take_requested(local, reply) {
             let id = send_repair(local, from, &hashed_key, stored);
             row_requests.insert(id, RowRequest::Repair { number, hashed_key });

@@ -260,8 +260,8 @@ impl PeerSchedule {
         };
         let mut completed = Vec::new();
         for (partition, sync) in exchange.partitions.take_ended_syncs() {
-            completed.extend(sync.finish(local, peer, partition, &mut self.previous_seen_sets));
-            local.store.unwatch(partition);
+            completed.extend(sync.finish(local, partition, &mut self.previous_seen_sets));
+            local.store.unwatch(partition, peer);
             self.reports.incomplete.remove(&partition);
         }
         completed
@@ -281,7 +281,6 @@ impl PeerSchedule {
     pub(super) fn on_owners_changed(&mut self, store: &mut ShardStore) {
         self.reports = ReportPoll::default();
         let Some(exchange) = &mut self.exchange else { return };
-        // If the partition were dropped and created again first, `unwatch` would end the recording of a later sync.
         exchange.partitions.cancel_full_syncs(store, |store, partition| !store.owns(partition));
     }
 

@@ -3,6 +3,7 @@
 mod bulk_copy;
 mod clocks;
 mod contexts;
+mod copied_pages;
 mod degradation;
 mod eligibility;
 mod excerpts;

@@ -8,6 +8,7 @@
 //! `replica/src/shard.rs` dispatches to the waiting requests. Each shard has one store, for the partitions in
 //! its range of the ring.
 
+mod arrivals;
 mod by_partition;
 mod cache;
 mod delete;
@@ -17,6 +18,7 @@ mod gc_schedule;
 mod hints;
 mod merge;
 mod ownership;
+mod page;
 mod partition;
 mod record;
 mod retired;
@@ -47,6 +49,7 @@ use by_partition::ByPartition;
 use cache::ObjectCache;
 use gc::TombstoneGc;
 use hints::Hints;
+use page::StagedPages;
 use watched::Watched;
 
 pub use delete::ChangeMarker;
@@ -89,6 +92,7 @@ pub struct ShardStore {
     /// The total size of all objects in partitions, in bytes. After a split, this includes estimates.
     bytes: i64,
     cache: ObjectCache,
+    pages: StagedPages,
     watched: Watched,
     pub indexes: ShardIndexes,
     scans: BTreeMap<u64, PendingScan>,
@@ -147,6 +151,7 @@ impl ShardStore {
             actor_epoch,
             bytes: 0,
             cache: ObjectCache::new(seed),
+            pages: StagedPages::default(),
             watched: Watched::default(),
             indexes,
             scans: BTreeMap::new(),
@@ -278,6 +283,7 @@ impl ShardStore {
     /// Returns `true` if a key's newest state is not durable yet, so that a crash could undo it.
     pub fn is_staged(&self, cx: &StepContext, hashed_key: &HashedKey) -> bool {
         self.cache.cached(hashed_key).is_some_and(|cached| cached.is_staged(cx))
+            || self.pages.contains(hashed_key)
     }
 
     /// Returns the longest disk read since the previous call, including unfinished ones, in microseconds.
@@ -330,6 +336,7 @@ impl ShardStore {
     /// operations that were waiting for them.
     pub fn on_committed(&mut self, cx: &mut StepContext, written: BatchSeq, synced: BatchSeq) {
         cx.on_committed(written, synced);
+        self.release_durable_pages(cx);
         while let Some(waiter) = cx.commits.next_ready() {
             match waiter {
                 CommitWaiter::Read(reader, hashed_key, snapshot) => {
@@ -475,6 +482,7 @@ impl ShardStore {
     /// Runs an operation on a key's object, immediately if the object is cached and otherwise once it is
     /// loaded.
     fn submit(&mut self, cx: &mut StepContext, hashed_key: &HashedKey, operation: KeyOp) {
+        self.cache_staged_row(cx, hashed_key);
         let is_foreground = operation.is_foreground();
         let lookup = self.cache.get_or_queue(cx.now.monotonic, hashed_key, operation);
         cx.stats.object_cache_hits += u64::from(is_foreground && lookup.is_ok());

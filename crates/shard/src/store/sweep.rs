@@ -82,7 +82,7 @@ impl ShardStore {
 
     /// Caches a key's newest state, as read by a scan, so that the next operation need not load it.
     pub(super) fn cache_scanned(&mut self, hashed_key: &HashedKey, object: Object, stored: &Bytes) {
-        if self.cache.is_absent(hashed_key) {
+        if self.cache.is_absent(hashed_key) && !self.pages.contains(hashed_key) {
             let cached =
                 CachedObject { object: object.into(), stored: stored.clone(), digest: None, staged: None };
             self.cache.insert(hashed_key, cached, false);
