@@ -283,7 +283,14 @@ impl<'a> Report<'a> {
 
 /// Returns the size of the objects that each running node has exchanged for anti-entropy, by process ID.
 fn object_bytes(cluster: &TestCluster) -> anyhow::Result<BTreeMap<u32, f64>> {
-    let bytes = |at: usize| cluster.http(at).metric("gramme_anti_entropy_transferred_bytes_total");
+    let bytes = |at: usize| {
+        // The build to compare against may lack this metric.
+        let caught_up = cluster.http(at).metric("gramme_catch_up_sent_bytes_total").unwrap_or_default();
+        cluster
+            .http(at)
+            .metric("gramme_anti_entropy_transferred_bytes_total")
+            .map(|exchanged| exchanged + caught_up)
+    };
     let running = (0..cluster.nodes()).filter(|at| !cluster.has_exited(*at));
     running.map(|at| Ok((cluster.node_pid(at), bytes(at)?))).collect()
 }

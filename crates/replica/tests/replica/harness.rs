@@ -461,6 +461,10 @@ impl Harness {
         let (partition, hashes) = match rows {
             ScanRange::Range { partition, first, last } => (partition, first..=last),
             ScanRange::Hints(target, _) => return self.hint_page(target, after),
+            ScanRange::Keys(keys) => {
+                return ScanPage::from_keys(&keys, |key| Ok::<_, ()>(self.stored(key).cloned()))
+                    .expect("a page");
+            }
             ScanRange::Group { .. } => panic!("range queries of key groups are tested in the simulator"),
         };
         let existing = self.objects.iter().map(|(key, stored)| (key, Some(stored.clone())));

@@ -105,12 +105,14 @@ pub struct ShardStore {
 struct PendingScan {
     scanner: ScanWaiter,
     started_at: Instant,
+    /// The number of point reads that the scan is assumed to cost.
+    reads: u64,
 }
 
 impl PendingScan {
     /// Returns the scan's duration on the scale of a point read, in microseconds.
     const fn latency_us(&self, now: Instant) -> u64 {
-        now.since(self.started_at) / READS_PER_SCAN
+        now.since(self.started_at) / self.reads
     }
 }
 
@@ -364,7 +366,7 @@ impl ShardStore {
     /// Evicts unused objects that exceed the object cache's limit, after the shard has finished handling an
     /// input.
     pub fn end_step(&mut self, cx: &mut StepContext) {
-        self.cache.evict(cx.limits.cache_bytes.saturating_add(cx.spare_memory_bytes));
+        self.cache.evict(cx.cache_memory_bytes().saturating_sub(cx.stats.catch_up_memory_bytes));
         cx.stats.object_cache_bytes = self.cache.bytes();
         let count_all = || {
             let readable = self.partitions.values().filter(|entry| entry.role() != Role::Dropping);
@@ -418,7 +420,7 @@ impl ShardStore {
 
     /// Starts a scan of the next page of `rows` after the key `after`.
     ///
-    /// A scan of a partition range includes the writes that are currently staged, because they may be about
+    /// A scan of a partition range or of keys includes the writes that are currently staged, because they may be about
     /// to be acknowledged.
     pub fn scan(
         &mut self,
@@ -430,9 +432,13 @@ impl ShardStore {
         self.next_scan += 1;
         let scan = self.next_scan;
         let limit = scanner.row_limit();
-        self.scans.insert(scan, PendingScan { scanner, started_at: cx.now.monotonic });
+        let reads = match &rows {
+            ScanRange::Keys(keys) => READS_PER_SCAN.max(keys.len() as u64),
+            _ => READS_PER_SCAN,
+        };
+        self.scans.insert(scan, PendingScan { scanner, reads, started_at: cx.now.monotonic });
         let staged = cx.barrier(DurabilityLevel::Written);
-        match !matches!(rows, ScanRange::Range { .. })
+        match !matches!(rows, ScanRange::Range { .. } | ScanRange::Keys(_))
             || cx.commits.is_durable(staged, DurabilityLevel::Written)
         {
             true => cx.out.push(Effect::Scan { scan, rows, after, limit }),
