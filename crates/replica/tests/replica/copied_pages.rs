@@ -1,5 +1,6 @@
 //! Tests that a copied page is one batch, and of the operations that race with it.
 
+use bytes::Bytes;
 use gramme_object::{Key, Object};
 use gramme_ring::PartitionId;
 use gramme_step::{BatchOp, Input, RequestId};
@@ -22,9 +23,19 @@ fn connected() -> Harness {
     harness
 }
 
-/// Runs an exchange until the node has scanned the default key's partition. Returns B's page, which includes that key.
+/// Requests a page of [`ROWS`] rows, which includes the default key.
 fn request_page(harness: &mut Harness) -> Input {
     let partition = harness.partition();
+    let names = (0..).map(|number| Key::new("default", "b", format!("x{number}")).expect("valid parts"));
+    let keys = names.filter(|key| harness.partition_of(key) == partition).take(ROWS - 1).chain([key()]);
+    let objects = (1..).map(|number: u64| value(Dot::new(Actor(9), 2 * number)).encode().into());
+    let rows = keys.zip(objects).collect();
+    request_page_of(harness, rows)
+}
+
+/// Runs an exchange until the node has scanned the partition of `objects`. Returns B's page with them.
+pub(crate) fn request_page_of(harness: &mut Harness, mut objects: Vec<(Key, Bytes)>) -> Input {
+    let partition = harness.partition_of(&objects[0].0);
     let digest = RangeDigest { count: 9, sum: 1 };
     let requests = harness.collect_roots_requests(SECOND);
     let (_, id) = requests.into_iter().find(|(to, _)| *to == B).expect("an exchange");
@@ -44,15 +55,10 @@ fn request_page(harness: &mut Harness) -> Input {
     harness.step(Input::Message { from: B, id, message: PeerMessage::LeavesReply(LeavesReply { leaves }) });
     harness.commit_all();
 
-    let names = (0..).map(|number| Key::new("default", "b", format!("x{number}")).expect("valid parts"));
-    let mut keys: Vec<_> =
-        names.filter(|key| harness.partition_of(key) == partition).take(ROWS - 1).collect();
-    keys.push(key());
-    keys.sort_by_key(|key| PARTITIONER.hash(key.partition_key()));
-    let objects = (1..).map(|number: u64| value(Dot::new(Actor(9), 2 * number)).encode().into());
+    objects.sort_by_key(|(key, _)| PARTITIONER.hash(key.partition_key()));
     let reply = CompareRangeReply {
         header: header(ReplicaStatus::DoneSynced),
-        objects: keys.into_iter().zip(objects).collect(),
+        objects,
         missing_keys: Vec::new(),
         through: partition.range().1,
         last_key: None,

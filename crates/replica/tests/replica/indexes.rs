@@ -15,6 +15,7 @@ use gramme_wire::peer::{
     DiskPressure, DrainReply, Repair, ReplicaStatus, RequestHeader, ScanIndex, ScanIndexReply,
 };
 
+use crate::copied_pages::request_page_of;
 use crate::harness::*;
 use crate::hints::version;
 use crate::layouts::transfer_away;
@@ -162,6 +163,22 @@ pub(crate) fn hidden_value_has_row() {
     harness.store(key.clone(), document(1, "x"));
     harness.store(key, document(2, "y"));
     assert_eq!(harness.stored_terms(), ["x", "y"]);
+}
+
+#[test]
+fn copied_page_has_rows_that_a_concurrent_delete_removes() {
+    let mut harness = harness(3);
+    harness.connect();
+    harness.change_index(&key(), &[create("a")]);
+    let other = harness.key_in_other_leaf();
+    let page =
+        request_page_of(&mut harness, vec![(key(), document(1, "x")), (other.clone(), document(2, "y"))]);
+    harness.blocked_keys = vec![key(), other];
+    harness.step(page);
+    let copied = Object::decode(&document(1, "x")).expect("an object");
+    harness.store(key(), tombstone(version(3, "").0, copied.context()));
+    assert!(harness.blocked_loads.is_empty());
+    assert_eq!(harness.stored_terms(), ["y"]);
 }
 
 /// A patch changes the rows of its own fields only, so that the index adds nothing to a write of another field.
