@@ -151,7 +151,10 @@ fn only_recovering_owner_withholds_seen_set_with_many_gaps() {
         harness.step(Input::Message { from: C, id: RequestId(5), message: PeerMessage::Roots(roots) });
         harness.commit_all();
         let sent = harness.sent.iter().find_map(|(.., message)| match message {
-            PeerMessage::RootsReply(reply) => Some(reply.seen[0].dots.gap_count()),
+            PeerMessage::RootsReply(reply) => {
+                assert_eq!(reply.ineligible.contains(&harness.partition()), gaps == 0);
+                Some(reply.seen[0].dots.gap_count())
+            }
             _ => None,
         });
         assert_eq!((harness.objects.len(), sent), (ROWS, Some(gaps)));
