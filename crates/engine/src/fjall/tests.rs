@@ -432,6 +432,25 @@ fn missing_table_loses_only_keys_of_its_spans() {
 }
 
 #[test]
+fn repair_keeps_blocks_after_gap_although_filter_is_corrupt() {
+    let mut fixture = Fixture::new(SIZES);
+    fixture.apply((0..ROWS_PER_WRITE).map(put));
+    let filter = fixture.engine.tree().tables().find_map(|table| table.regions.filter).expect("a filter");
+    let path = table::path(fixture.directory.path(), 0);
+    let mut bytes = fs::read(&path).expect("a table");
+    for at in [ROW_BYTES, filter.offset().0 + u64::from(filter.size()) - 1] {
+        bytes[at as usize] ^= 1;
+    }
+    fs::write(&path, bytes).expect("a table");
+    let mut repair = TableRepair::find(fixture.directory.path(), &[]).expect("an intact list");
+    repair.copy_intact_rows().expect("a copy");
+    repair.commit().expect("a new list");
+    fixture.reopen();
+    let rows = fixture.scan(ScanRange { is_cached: false, from: &[], to: None, is_reversed: false });
+    assert!(rows.len() as u64 >= ROWS_PER_WRITE - 2 * table::BLOCK_BYTES / ROW_BYTES);
+}
+
+#[test]
 fn message_of_short_read_has_expected_numbers() {
     let file = tempfile::tempfile().expect("a file");
     file.set_len(100).expect("a length");
