@@ -72,6 +72,14 @@ fn wait(harness: &mut Harness, micros: u64) {
     harness.commit_all();
 }
 
+/// Lets `seconds` pass, in steps so short that gossip does not suspect C.
+fn wait_while_alive(harness: &mut Harness, seconds: u64) {
+    for _ in 0..4 * seconds {
+        harness.step(Input::PeerUp(C));
+        wait(harness, SECOND / 4);
+    }
+}
+
 /// Answers all repairs with `status`, and returns their rows.
 fn answer_repairs(harness: &mut Harness, status: ReplicaStatus) -> BTreeMap<Key, Bytes> {
     let mut rows = BTreeMap::new();
@@ -143,6 +151,42 @@ fn owner_that_is_full_or_recovering_is_left_to_anti_entropy() {
         reconnect(&mut harness);
         assert!(recipients(&harness, "Repair").is_empty());
     }
+}
+
+#[test]
+fn owner_that_stores_nothing_for_ten_seconds_is_left_to_anti_entropy() {
+    for (seconds, resent) in [(9, KEYS), (11, 0)] {
+        let mut harness = with_missed_writes(LIMITS);
+        reconnect(&mut harness);
+        wait_while_alive(&mut harness, seconds);
+        harness.sent.clear();
+        reconnect(&mut harness);
+        assert_eq!(recipients(&harness, "Repair").len(), resent, "after {seconds} s");
+    }
+}
+
+#[test]
+fn page_of_large_rows_ends_early_and_skips_no_key() {
+    let mut harness = with_missed_writes(LIMITS);
+    // The puts that wait for C would reach the limit of requests.
+    harness.step(Input::PeerDown(C));
+    let value = "v".repeat(100_000);
+    for number in KEYS..KEYS + 40 {
+        write(&mut harness, ClientPut { key: numbered(number), ..client_put(&value) });
+    }
+    harness.held_reads = Some(Vec::new());
+    reconnect(&mut harness);
+    let read = harness.held_reads.take().and_then(|mut reads| reads.pop()).expect("a read");
+    let Input::Scanned { result: Ok(page), .. } = &read else { panic!("the read is not a scan") };
+    assert_eq!(page.rows.iter().filter(|(_, stored)| stored.len() > value.len()).count(), 11);
+    harness.step(read);
+    let mut keys = Vec::new();
+    for _ in 0..20 {
+        keys.extend(answer_repairs(&mut harness, ReplicaStatus::DoneSynced).into_keys());
+        wait_while_alive(&mut harness, 1);
+    }
+    keys.sort();
+    assert!(keys.iter().eq(harness.objects.keys()), "{} rows were sent", keys.len());
 }
 
 #[test]
