@@ -190,6 +190,20 @@ fn page_of_large_rows_ends_early_and_skips_no_key() {
 }
 
 #[test]
+fn rejected_row_is_not_sent_again_long_after_it_was_read() {
+    let mut harness = with_missed_writes(LIMITS);
+    reconnect(&mut harness);
+    let repairs = harness.sent.drain(..).filter(|(.., message)| message.name() == "Repair");
+    let ids: Vec<_> = repairs.map(|(_, id, _)| id).collect();
+    wait_while_alive(&mut harness, 6);
+    harness.acknowledge(C, ids[0], ReplicaStatus::DoneSynced);
+    wait_while_alive(&mut harness, 6);
+    harness.acknowledge(C, ids[1], ReplicaStatus::Overloaded);
+    wait_while_alive(&mut harness, 1);
+    assert!(recipients(&harness, "Repair").is_empty());
+}
+
+#[test]
 fn exchange_discards_missed_keys() {
     let mut harness = with_missed_writes(LIMITS);
     wait(&mut harness, SECOND);
