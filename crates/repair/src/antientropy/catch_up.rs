@@ -76,6 +76,7 @@ struct Delivery {
 struct Row {
     key: Key,
     stored: Bytes,
+    read_at: Instant,
 }
 
 impl CatchUp {
@@ -126,7 +127,13 @@ impl CatchUp {
     }
 
     /// Queues the rows of the read `number` for sending.
-    pub(super) fn on_page(&mut self, peer: NodeId, number: u64, result: Result<ScanPage, LoadFailed>) {
+    pub(super) fn on_page(
+        &mut self,
+        now: Instant,
+        peer: NodeId,
+        number: u64,
+        result: Result<ScanPage, LoadFailed>,
+    ) {
         let Some(delivery) = self.delivery_to(peer).filter(|delivery| delivery.read == Some(number)) else {
             return;
         };
@@ -137,7 +144,7 @@ impl CatchUp {
         delivery.unread.drain(..count);
         for (hashed_key, stored) in page.rows {
             if Object::decode(&stored).is_ok_and(|object| !object.versions().is_empty()) {
-                delivery.unsent.push_back(Row { key: hashed_key.key, stored });
+                delivery.unsent.push_back(Row { key: hashed_key.key, stored, read_at: now });
             }
         }
     }
@@ -267,6 +274,10 @@ impl Delivery {
             && self.in_flight_bytes < MAX_WINDOW_BYTES
             && let Some(row) = self.unsent.pop_front()
         {
+            // Tombstone GC does not wait for this copy, so it must not get older than one in an exchange.
+            if local.cx.now.monotonic.since(row.read_at) >= RESPONSE_TIMEOUT_US {
+                continue;
+            }
             // The layout may have changed since the write.
             let hashed_key = local.cluster.map.hash_key(row.key.clone());
             let is_shared = local.store.owns(hashed_key.partition)

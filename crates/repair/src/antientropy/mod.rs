@@ -316,7 +316,7 @@ impl AntiEntropy {
     ) {
         let rows = result.iter().flat_map(|page| &page.rows);
         charge(&mut self.token_bucket, local.cx, rows.map(|(_, stored)| stored.len() as u64).sum());
-        self.catch_up.on_page(peer, number, result);
+        self.catch_up.on_page(local.cx.now.monotonic, peer, number, result);
         self.drive_catch_up(local);
     }
 
