@@ -19,10 +19,10 @@ use crate::peers::*;
 pub(crate) const LARGE_STORE_ROWS: u64 = 240;
 const DAY_US: u64 = 86_400 * SECOND;
 
-fn store_numbered(harness: &mut Harness, number: u64, content: Option<Content>) {
+fn store_numbered(harness: &mut Harness, number: u64, content: Option<Content>, expires_at_ms: Option<u64>) {
     let key = Key::new("default", "b", format!("row{number}")).expect("valid");
     let dot = Dot::new(Actor(2), number + 1);
-    let sibling = Sibling { content, ..value(dot).siblings()[0].1.clone() };
+    let sibling = Sibling { content, expires_at_ms, ..value(dot).siblings()[0].1.clone() };
     let object = Object::from_write(&Context::new(), dot, sibling).encode().into();
     let repair =
         Repair { header: harness.header_for(&key), key, position: ReplicaPosition::default(), object };
@@ -34,7 +34,7 @@ fn store_numbered(harness: &mut Harness, number: u64, content: Option<Content>) 
 pub(crate) fn fill_large_store(harness: &mut Harness) {
     let content = Content::from_body(&vec![7; 200_000]);
     for number in 0..LARGE_STORE_ROWS {
-        store_numbered(harness, number, Some(content.clone()));
+        store_numbered(harness, number, Some(content.clone()), None);
     }
     assert_eq!(harness.replica.stats().keys, LARGE_STORE_ROWS);
 }
@@ -83,9 +83,17 @@ fn pass_is_faster_with_short_interval_low_disk_space_or_much_garbage() {
     low.step(Input::DiskPressure(DiskPressure::Low));
     assert!(is_fast(low));
     for number in LARGE_STORE_ROWS..2 * LARGE_STORE_ROWS {
-        store_numbered(&mut before, number, None);
+        store_numbered(&mut before, number, None, None);
     }
-    assert!(is_fast(restarted_without_rate_limit(&before, DAY_US)));
+    assert!(!is_fast(restarted_without_rate_limit(&before, DAY_US)), "the tombstones use little space");
+    let content = Content::from_body(&vec![7; 200_000]);
+    for number in 2 * LARGE_STORE_ROWS..5 * LARGE_STORE_ROWS / 2 {
+        store_numbered(&mut before, number, Some(content.clone()), Some(WALL_CLOCK_US / 1_000 + 1_000));
+    }
+    let mut expired = restarted_without_rate_limit(&before, DAY_US);
+    expired.now += 60 * SECOND;
+    expired.verify_startup();
+    assert!(is_fast(expired));
 }
 
 #[test]
