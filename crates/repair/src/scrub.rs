@@ -59,8 +59,8 @@ const POSITION_INTERVAL_BYTES: u64 = 4 << 20;
 const PACE_BYTES_PER_SECOND: u64 = 1 << 20;
 /// The time by which a pass may be ahead of its pace, in microseconds. A small store is read without a pause.
 const MAX_LEAD_US: u64 = 16_000_000;
-/// A pass does not pause after a partition in which at least one in this many rows is garbage.
-const ROWS_PER_GARBAGE_ROW: u64 = 8;
+/// A pass does not pause after a partition in which at least one in this many bytes is garbage.
+const BYTES_PER_GARBAGE_BYTE: u64 = 8;
 
 /// The interval between checks for scrub and tombstone GC work, in milliseconds.
 const POLL_INTERVAL_MS: u64 = 1_000;
@@ -139,8 +139,8 @@ struct ScrubCursor {
     bytes: u64,
     changes: Option<u64>,
     rows: u64,
-    /// The number of rows that were collected or are waiting for tombstone GC.
-    garbage_rows: u64,
+    /// The size of the rows that were collected or are waiting for tombstone GC.
+    garbage_bytes: u64,
     /// The oversized key groups that the scrub found in the current Merkle leaf, followed by the group being
     /// read.
     groups: Vec<GroupSize>,
@@ -432,9 +432,7 @@ impl Scrub {
                 self.finish_leaf(local, &mut cursor);
             }
             // Garbage is free, so that the rate limit does not slow down its removal after a restart.
-            if cursor.process_row(local, hashed_key, stored, is_newest) {
-                cursor.garbage_rows += 1;
-            } else {
+            if !cursor.process_row(local, hashed_key, stored, is_newest) {
                 cost += ROW_COST_BYTES + stored.len() as u64;
             }
             cursor.measure_group(hashed_key, stored.len() as u64);
@@ -492,7 +490,6 @@ impl Scrub {
             oversized_groups.map(|group| (local.cluster.map.hash_key(group.key.clone()), group)),
         );
         self.oversized_groups.truncate(MAX_LARGE_GROUPS);
-        cursor.garbage_rows += cursor.remaining.pending();
         local.on_leaf_scanned(partition, number, std::mem::take(&mut cursor.remaining));
         cursor.leaf = number + 1;
         cursor.sum = (!cursor.is_sweep).then(Leaf::default);
@@ -516,7 +513,7 @@ impl ScrubCursor {
             bytes: 0,
             changes: None,
             rows: 0,
-            garbage_rows: 0,
+            garbage_bytes: 0,
             groups: Vec::new(),
             collections: Vec::new(),
         }
@@ -524,7 +521,7 @@ impl ScrubCursor {
 
     /// Returns the time that the pace of a pass allots to the rows that were read, in microseconds.
     fn paced_duration_us(&self, cx: &StepContext) -> u64 {
-        if self.garbage_rows * ROWS_PER_GARBAGE_ROW >= self.rows {
+        if self.garbage_bytes * BYTES_PER_GARBAGE_BYTE >= self.bytes {
             return 0;
         }
         let bytes = self.bytes + self.rows * ROW_COST_BYTES;
@@ -565,8 +562,12 @@ impl ScrubCursor {
             |store: &ShardStore, leaf| store.leaf(hashed_key.partition, leaf).map(|leaf| leaf.count);
         let before = key_count(local.store, self.leaf);
         let newest = is_newest.then_some(stored);
+        let pending = self.remaining.pending();
         let is_collected =
             local.collect_scanned(hashed_key, object, newest, self.slowest_clock_ms, &mut self.remaining);
+        if is_collected || self.remaining.pending() > pending {
+            self.garbage_bytes += stored.len() as u64;
+        }
         // A row that was just removed is no longer part of the leaf's digest.
         if let Some(sum) = &mut self.sum
             && key_count(local.store, self.leaf) == before
