@@ -104,9 +104,14 @@ impl TableOpener {
         self.open_with(table, &self.blocks, Some(Arc::clone(&self.files)))
     }
 
+    /// Opens a table without reading its filter.
+    pub(super) fn open_for_scan(&self, table: ListedTable) -> lsm_tree::Result<Table> {
+        self.open_with(table, &self.no_blocks, None)
+    }
+
     /// Reads rows without displacing the blocks that clients use, and with a descriptor that has its own readahead.
     pub(super) fn read_uncached(&self, table: &Table, keys: Keys) -> BoxedIterator<'static> {
-        match self.open_with(listed(table), &self.no_blocks, None) {
+        match self.open_for_scan(listed(table)) {
             Ok(table) => Box::new(table.range(keys)),
             Err(error) => Box::new(std::iter::once(Err(error))),
         }
