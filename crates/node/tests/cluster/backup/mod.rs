@@ -420,7 +420,7 @@ fn restore_reads_missing_keys_once() -> anyhow::Result<()> {
         cluster.http(0).send("DELETE", &path, &[], &[])?.assert_status(204)?;
     }
     let remote_reads =
-        || (0..3).map(|at| cluster.http(at).stat("replica_reads")).sum::<anyhow::Result<u64>>();
+        || (0..3).map(|at| cluster.http(at).stat("replica_reads_total")).sum::<anyhow::Result<u64>>();
     let before = remote_reads()?;
     expect(&cluster, &["restore", &saved, "--all"], 0, "50 keys written")?;
     // Each read asks both other owners, and asks again if only some have collected the tombstone.
