@@ -251,8 +251,9 @@ impl PartitionTable {
         is_canceled: impl Fn(&ShardStore, PartitionId) -> bool,
     ) {
         for (&partition, record) in &mut self.records {
-            if let Some(sync) = record.full_sync.take_if(|_| is_canceled(store, partition)) {
-                store.unwatch(partition, sync.peer());
+            if record.full_sync.is_some() && is_canceled(store, partition) {
+                record.full_sync = None;
+                store.unwatch(partition);
             }
         }
     }
