@@ -106,6 +106,12 @@ gramme_base::stats! {
             hint_delivery_failures,
             /// Hints that other nodes delivered to this node.
             hints_received,
+            /// Keys that this node sent to an owner that had missed their writes, and that the owner stored.
+            catch_up_keys_delivered,
+            /// Size of the rows that this node sent to owners that had missed their writes.
+            catch_up_sent_bytes,
+            /// Missed writes whose keys were not recorded because of the memory limit, and are left to anti-entropy.
+            catch_up_writes_over_limit,
             /// Anti-entropy exchanges that this node started and completed.
             anti_entropy_exchanges,
             /// Anti-entropy exchanges that this node started and aborted.
@@ -192,6 +198,8 @@ gramme_base::stats! {
             hints_pending,
             /// Size of the hints stored on this node that are waiting for delivery.
             hints_pending_bytes,
+            /// Memory used to record the keys whose writes other owners have missed.
+            catch_up_memory_bytes,
             /// Tombstones and obsolete contexts that wait for garbage collection, plus other dead keys once scanned.
             gc_keys_pending,
             /// Longest time that a due scan for garbage has been queued, or a scanned key has waited for members or a rewrite.

@@ -56,7 +56,13 @@ impl Codec for Bytes {
     const MIN_SIZE: usize = 4;
 
     fn encode_to(&self, out: &mut Vec<u8>) {
+        const LARGE_VALUE_BYTES: usize = 64 << 10;
+        const SPARE_BYTES: usize = 1 << 10;
         encode_length(self.len(), out);
+        if self.len() >= LARGE_VALUE_BYTES {
+            // The value would fill the vector exactly, and the next field would move it to a larger allocation.
+            out.reserve(self.len() + SPARE_BYTES);
+        }
         out.extend_from_slice(self);
     }
 

@@ -348,6 +348,7 @@ impl Coordinator {
         for id in self.proposals.ids() {
             self.on_strict_failure(local, id, node, ReplicaError::Timeout);
         }
+        self.proposals.report_unanswered(local.cx, node);
         let waiting: Vec<RequestId> =
             Kind::ALL.iter().flat_map(|kind| self.waiting_for(*kind, node)).collect();
         for id in waiting {

@@ -40,8 +40,8 @@ use gramme_quorum::{
 use gramme_ring::{NodeId, PartitionId};
 use gramme_shard::{Ineligible, ShardContext, request_header, to_replica_error};
 use gramme_step::{
-    CachedObject, ClientRequestId, DurabilityLevel, Instant, LoadFailed, ReplyTo, RequestId, ShardEvent,
-    SpaceUse, StepContext, Timer, WriteOptions, WriteWaiter, done_status,
+    CachedObject, ClientRequestId, DurabilityLevel, Instant, LoadFailed, MissedWrite, ReplyTo, RequestId,
+    ShardEvent, SpaceUse, StepContext, Timer, WriteOptions, WriteWaiter, done_status,
 };
 use gramme_vclock::{Context, Dot};
 use gramme_wire::PeerMessage;
@@ -437,6 +437,9 @@ impl Coordinator {
         match (stage, exit) {
             (Stage::Replicating(write, ResponseState::Sent), Exit::Replicated) => {
                 mark_pending_stale(local.cx, &fsm, &write);
+                for owner in fsm.missed_owners() {
+                    local.cx.missed_writes.push(MissedWrite { owner, hashed_key: hashed_key.clone() });
+                }
                 for (_, puts) in &mut self.progress_waiters {
                     puts.remove(&put_id);
                 }

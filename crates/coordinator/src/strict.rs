@@ -24,7 +24,7 @@ use gramme_quorum::{
 };
 use gramme_ring::{NodeId, PartitionId, change::Assignment};
 use gramme_shard::{ShardContext, request_header, to_replica_error};
-use gramme_step::{ClientRequestId, LoadFailed, RequestId, StepContext, Timer};
+use gramme_step::{ClientRequestId, LoadFailed, MissedWrite, RequestId, StepContext, Timer};
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{Put, PutOutput, StrictReply, StrictRequest};
 
@@ -44,6 +44,8 @@ const BACKGROUND_REWRITES: usize = 32;
 const REWRITES_PER_WRITE: usize = 2;
 /// The maximum number of keys that wait for a rewrite. The others are found again when there is room.
 const MAX_WAITING_REWRITES: usize = 8_192;
+/// The number of unanswered writes beyond which the oldest one counts as missed.
+const MAX_UNANSWERED_WRITES: usize = 1_024;
 
 /// What the client is told once a majority has confirmed it: a result, or a rejection such as a failed condition.
 type Answer = Result<PutOutput, PutError>;
@@ -57,6 +59,8 @@ pub(crate) struct Proposals {
     /// The operations by the request ID of their current stage, so that replies to earlier stages are ignored.
     running: RequestTable<Proposal>,
     writing: WritesInFlight,
+    /// The writes of ended operations that an owner has not answered. An operation waits only for a majority.
+    unanswered: BTreeMap<(RequestId, NodeId), HashedKey>,
     waiting_rewrites: RewriteQueue,
     running_rewrites: usize,
     is_starting_rewrites: bool,
@@ -160,6 +164,39 @@ impl Proposals {
     /// Returns the IDs of all running operations.
     pub(crate) fn ids(&self) -> Vec<RequestId> {
         self.running.ids_where(|_| true)
+    }
+
+    /// Records the owners that have not accepted the write of an operation that has ended.
+    fn record_missed(&mut self, local: &mut ShardContext<'_>, id: RequestId, proposal: &Entry<Proposal>) {
+        let cluster = local.cluster;
+        for owner in cluster
+            .map
+            .all_owners(proposal.hashed_key.partition)
+            .filter(|owner| !proposal.has_accepted(*owner))
+        {
+            // The key must not keep the buffer of its request alive.
+            let hashed_key = HashedKey { key: proposal.hashed_key.key.detached(), ..proposal.hashed_key };
+            if proposal.has_failed(owner) || !is_alive(local, owner) {
+                local.cx.missed_writes.push(MissedWrite { owner, hashed_key });
+            } else {
+                self.unanswered.insert((id, owner), hashed_key);
+            }
+        }
+        while self.unanswered.len() > MAX_UNANSWERED_WRITES
+            && let Some(((_, owner), hashed_key)) = self.unanswered.pop_first()
+        {
+            local.cx.missed_writes.push(MissedWrite { owner, hashed_key });
+        }
+    }
+
+    /// Reports the writes that `owner` had not answered when its connection was lost as missed.
+    pub(crate) fn report_unanswered(&mut self, cx: &mut StepContext, owner: NodeId) {
+        self.unanswered.retain(|(_, node), hashed_key| {
+            if *node == owner {
+                cx.missed_writes.push(MissedWrite { owner, hashed_key: hashed_key.clone() });
+            }
+            *node != owner
+        });
     }
 
     /// Returns `true` if no operation is running or waiting.
@@ -271,8 +308,8 @@ impl Entry<Proposal> {
 
     /// Returns `true` if the operation may decide without a read, because this node's version has the current
     /// ballot (rule 6). Scripts always read, or one that changes nothing would run twice.
-    fn can_skip_read(&self, local: &ShardContext<'_>) -> bool {
-        let rank = local.store.cached(&self.hashed_key).and_then(|cached| cached.object.rank());
+    fn can_skip_read(&self, local: &mut ShardContext<'_>) -> bool {
+        let rank = local.store.load_if_cached(&self.hashed_key).and_then(|cached| cached.object.rank());
         rank.is_some_and(|rank| rank.ballot == self.ballot || planted!(StrictSkipReadAlways))
             && !is_strict_read(&self.put)
             && !self.put.mutation.has_scripts()
@@ -529,6 +566,7 @@ impl Coordinator {
         id: RequestId,
         reply: StrictReply,
     ) {
+        self.proposals.unanswered.remove(&(id, from));
         let Some(proposal) = self.proposals.running.get_mut(id).filter(|proposal| proposal.is_awaiting(from))
         else {
             return;
@@ -692,6 +730,7 @@ impl Coordinator {
             for (node, _) in &proposal.failed {
                 local.cx.mark_stale(*node);
             }
+            self.proposals.record_missed(local, id, &proposal);
         }
         if proposal.put_id.is_none() {
             self.proposals.running_rewrites -= 1;

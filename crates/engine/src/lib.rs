@@ -136,6 +136,8 @@ pub struct ScanRange<'a> {
     /// `None` if the range is unbounded. Otherwise it must not be less than `from`.
     pub to: Option<&'a [u8]>,
     pub is_reversed: bool,
+    /// Whether the rows are likely to be read again, and have no other cache.
+    pub is_cached: bool,
 }
 
 impl<'a> ScanRange<'a> {
@@ -167,6 +169,11 @@ pub trait Engine: Send + Sync + fmt::Debug {
     /// Returns [`EngineError`] if the read fails. The caller must not treat this as an absent key.
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, EngineError>;
 
+    /// Returns `false` if a key certainly has no value. Never waits for the disk.
+    fn may_contain(&self, _key: &[u8]) -> bool {
+        true
+    }
+
     /// Returns `true` if the engine verifies checksums on every read and detects missing files when it is
     /// opened.
     ///
@@ -197,7 +204,7 @@ pub trait Engine: Send + Sync + fmt::Debug {
         to: Option<&[u8]>,
         visit: &mut dyn FnMut(&[u8], Bytes) -> bool,
     ) -> Result<(), EngineError> {
-        let range = ScanRange { from, to, is_reversed: false };
+        let range = ScanRange { from, to, is_reversed: false, is_cached: false };
         self.scan(range, &mut |key, value| value.is_none_or(|value| visit(key, value)))
     }
 

@@ -224,7 +224,14 @@ pub(crate) fn resume(
     sync_directory(directory).map_err(OpenError::io(directory))?;
     Ok(RecoveredLog {
         last_sequence,
-        writer: LogWriter { directory: directory.to_owned(), store_id, file, reserved, segments },
+        writer: LogWriter {
+            directory: directory.to_owned(),
+            store_id,
+            file,
+            reserved,
+            preallocation_delay: 0,
+            segments,
+        },
     })
 }
 

@@ -16,6 +16,10 @@ pub(crate) const HEADER_BYTES: usize = 8 + 8 + 16 + 8 + 4;
 /// The number of zero bytes by which the open log segment file is extended at a time, so that syncs need not
 /// update its length.
 const PREALLOCATE_BYTES: usize = 1 << 20;
+/// The size from which an append is large. Writing its range twice costs more than updating the file's length.
+const LARGE_APPEND_BYTES: usize = 64 << 10;
+/// The number of small appends after a large one that do not preallocate.
+const PREALLOCATION_DELAY_APPENDS: u8 = 8;
 /// The size of one write of zeros. Appends and syncs are slower in a range that one large write has filled.
 const PIECE_BYTES: usize = 16 << 10;
 static ZEROS: [u8; PIECE_BYTES] = [0; PIECE_BYTES];
@@ -48,6 +52,8 @@ pub struct LogWriter {
     pub(crate) file: Option<File>,
     /// The file length of the log segment that is open for appending, in bytes, including preallocated zeros.
     pub(crate) reserved: u64,
+    /// The number of small appends that remain until preallocation resumes.
+    pub(crate) preallocation_delay: u8,
     /// The write-ahead log's segment files, oldest first. The last one is open.
     pub(crate) segments: VecDeque<Segment>,
 }
@@ -61,7 +67,14 @@ impl LogWriter {
         sync_directory(directory)?;
         let file = Some(file);
         let segments = [Segment { number, last, bytes: HEADER_BYTES as u64 }].into();
-        Ok(Self { directory: directory.to_owned(), store_id, file, reserved: HEADER_BYTES as u64, segments })
+        Ok(Self {
+            directory: directory.to_owned(),
+            store_id,
+            file,
+            reserved: HEADER_BYTES as u64,
+            preallocation_delay: 0,
+            segments,
+        })
     }
 
     /// Appends encoded entries (frames), ending with sequence number `last`, to the write-ahead log without
@@ -89,9 +102,14 @@ impl LogWriter {
     /// Extends the open log segment file with zeros after `end`, if the last append was small and another of
     /// the same size would grow the file.
     ///
-    /// Large frames skip preallocation, because it would only double the bytes written.
+    /// Large frames skip preallocation, because it would only double the bytes written. So do a few small frames
+    /// between large ones, because the large ones would overwrite most of the zeros.
     fn preallocate(&mut self, frames: usize, end: u64) {
-        if self.reserved < end + frames as u64 && frames < PREALLOCATE_BYTES / 4 {
+        if frames >= LARGE_APPEND_BYTES {
+            self.preallocation_delay = PREALLOCATION_DELAY_APPENDS;
+        } else if self.preallocation_delay > 0 {
+            self.preallocation_delay -= 1;
+        } else if self.reserved < end + frames as u64 {
             // Frames may still fit if the zeros do not. After a failure, do not retry until the next segment.
             let mut offsets = (end..end + PREALLOCATE_BYTES as u64).step_by(PIECE_BYTES);
             let is_written = self
@@ -233,8 +251,12 @@ mod tests {
         }
         log.rotate().expect("rotate");
         assert_eq!(length(&log), HEADER_BYTES as u64);
-        log.append(&vec![1; PREALLOCATE_BYTES / 4], 100).expect("append");
-        assert_eq!(length(&log), log.open_bytes());
+        log.append(&vec![1; LARGE_APPEND_BYTES], 100).expect("append");
+        for number in 0..=PREALLOCATION_DELAY_APPENDS {
+            assert_eq!(length(&log), log.open_bytes());
+            log.append(&frame, 101 + u64::from(number)).expect("append");
+        }
+        assert!(length(&log) > log.open_bytes(), "preallocation resumes");
     }
 
     #[test]

@@ -188,6 +188,18 @@ impl PutFsm {
         owners.all(|participant| self.is_synced(participant))
     }
 
+    /// Returns the owners that are not known to have stored the write, and for which no fallback has stored it.
+    pub fn missed_owners(&self) -> impl Iterator<Item = NodeId> + '_ {
+        let participants = &self.tracker.participants;
+        let has_hint = move |node: NodeId| {
+            let mut fallbacks = participants.iter().filter(|other| !other.is_owner && has_stored(other));
+            fallbacks.any(|fallback| self.tracker.owner_of(fallback).is_some_and(|owner| owner.node == node))
+        };
+        let missed =
+            participants.iter().filter(|participant| participant.is_owner && !has_stored(participant));
+        missed.map(|owner| owner.node).filter(move |node| !has_hint(*node))
+    }
+
     /// Returns `true` if the reply from `node` is pending.
     #[must_use]
     pub fn is_pending(&self, node: NodeId) -> bool {
@@ -368,6 +380,16 @@ impl PutFsm {
         not_met.required = not_met.required.max(current).max(pending).max(self.requirements.dw);
         not_met
     }
+}
+
+/// Returns `true` if a replica has stored the write, whether or not it counts toward the quorum.
+const fn has_stored(participant: &Participant<Ack>) -> bool {
+    matches!(
+        participant.response,
+        Some(
+            ResponseState::Ok(_) | ResponseState::Failed(ReplicaError::Recovering | ReplicaError::Unverified)
+        )
+    )
 }
 
 fn needs_fallback(response: &ResponseState<Ack>) -> bool {

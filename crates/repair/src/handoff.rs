@@ -35,6 +35,8 @@ use gramme_step::{
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{Hint, HintReply, ReplicaStatus};
 
+use crate::antientropy::pause::{NOTICE_INTERVAL_US, send_notice};
+
 /// The interval between checks for deliverable hints, in microseconds.
 const ROUND_INTERVAL_US: u64 = 5_000_000;
 /// The maximum number of in-flight hint deliveries for one target node.
@@ -94,6 +96,8 @@ pub struct HandoffPass {
     /// starting at the first hint.
     is_resumed: bool,
     scan: ScanState,
+    /// The time from which a delivered hint pauses anti-entropy with the target. A short pass ends earlier.
+    next_notice_at: Instant,
 }
 
 #[derive(Debug)]
@@ -256,6 +260,7 @@ impl HintedHandoff {
             is_partial: false,
             is_resumed: after.is_some(),
             scan: ScanState::InFlight,
+            next_notice_at: local.cx.now.monotonic + NOTICE_INTERVAL_US,
         };
         let rows = ScanRange::Hints(target, local.cx.shard_range);
         local.store.scan(local.cx, rows, after, ScanWaiter::Handoff(pass.number, target));
@@ -446,6 +451,13 @@ impl HintedHandoff {
         pass.window_bytes = window_bytes.clamp(WINDOW_BYTES.start, WINDOW_BYTES.end);
         pass.delivered += u64::from(outcome == DeliveryResult::Stored);
         pass.is_partial |= outcome == DeliveryResult::Rejected;
+        if outcome == DeliveryResult::Stored
+            && pass.next_notice_at <= local.cx.now.monotonic
+            && local.cluster.peers.state(target) == MemberState::Alive
+        {
+            pass.next_notice_at = local.cx.now.monotonic + NOTICE_INTERVAL_US;
+            send_notice(local.cx, target, target);
+        }
         if outcome == DeliveryResult::Failed {
             self.passes.remove(&target);
             self.failed_at.insert(target, hashed_key);

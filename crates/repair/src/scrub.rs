@@ -4,10 +4,21 @@
 //! Rows that no request reads still need maintenance. Corruption is detected only when a row is read, so
 //! every row must be read periodically. Expired values must release their disk space, and so must keys whose
 //! tombstone or context every owner has seen. Three separate scans would read the same rows, so one scan does
-//! all three jobs. A *pass* reads whole partitions, at startup and then periodically, within the background
+//! all three jobs. A *pass* reads whole partitions, once in each scrub interval, within the background
 //! rate limit. A *sweep* reads only the Merkle leaves in which garbage is due, and does not verify digests.
 //! Sweeps must keep up with writes, so they follow their own schedule, and wait neither for a pass nor for the rate limit
 //! (`shard/src/store/gc_schedule.rs`).
+//!
+//! # Pace and restarts
+//!
+//! The schedule of sweeps is not stored, so every run needs a pass to find the garbage of earlier runs. At full speed,
+//! that pass would read the whole store while the node is catching up. A pass therefore pauses between partitions. It
+//! keeps a low average rate, or the rate that it needs to end before the next pass is due. It does not pause while it
+//! finds much garbage, or while disk space is low.
+//!
+//! Passes go around the ring and store their position, and the next run continues there. The rows that have waited
+//! longest thus come first, however often the node restarts. No time is stored, so a wrong clock has no effect.
+//! The checks of secondary indexes follow the pass, and so share its pace and position.
 //!
 //! # Corruption
 //!
@@ -24,19 +35,32 @@
 //! return, so a value is purged only when all clocks reported by the owners have passed its expiry. A
 //! majority of the owners must have reported since this node started. The delay is not visible to readers.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
-use gramme_api::{HashedKey, ScrubProgress, digest_of};
-use gramme_base::TokenBucket;
+use gramme_api::{HashedKey, ScrubProgress, digest_of, ring_slice};
+use gramme_base::{DecodeError, TokenBucket};
 use gramme_merkle::Leaf;
 use gramme_object::{Object, limits};
-use gramme_ring::PartitionId;
+use gramme_ring::{KeyHash, PartitionId};
 use gramme_shard::{ChangeMarker, RemainingRows, ShardContext, ShardStore};
 use gramme_step::{
-    Effect, Instant, LoadFailed, ScanPage, ScanRange, ScanWaiter, StepContext, Throttled, Timer,
+    DurabilityLevel, Effect, Instant, LoadFailed, MetaRecords, RecordKind, ScanPage, ScanRange, ScanWaiter,
+    SpaceUse, StepContext, Throttled, Timer,
 };
-use gramme_wire::peer::{CollectionSize, GroupSize, Priority};
+use gramme_wire::peer::{CollectionSize, DiskPressure, GroupSize, Priority};
+
+/// The record of the hash at which the scrub continues, for each shard's range of the ring. Each number of shards thus
+/// has its own positions.
+const POSITIONS: RecordKind<u64> = RecordKind::new("scrub/");
+/// The number of bytes after which a pass stores its position.
+const POSITION_INTERVAL_BYTES: u64 = 4 << 20;
+/// The average rate of the passes of all shards together, unless the scrub interval requires more.
+const PACE_BYTES_PER_SECOND: u64 = 1 << 20;
+/// The time by which a pass may be ahead of its pace, in microseconds. A small store is read without a pause.
+const MAX_LEAD_US: u64 = 16_000_000;
+/// A pass does not pause after a partition in which at least one in this many bytes is garbage.
+const BYTES_PER_GARBAGE_BYTE: u64 = 8;
 
 /// The interval between checks for scrub and tombstone GC work, in milliseconds.
 const POLL_INTERVAL_MS: u64 = 1_000;
@@ -73,10 +97,17 @@ struct ScrubPass {
     /// The number of partitions in this scrub pass.
     total: usize,
     is_full: bool,
-    remaining: BTreeSet<PartitionId>,
-    /// The partition at which this scrub pass starts. It is chosen randomly, so that a node that restarts
-    /// often does not always scrub the same partitions.
-    first: PartitionId,
+    remaining: VecDeque<PartitionId>,
+    /// The Merkle leaf at which the next partition starts. It is zero unless that partition was interrupted.
+    first_leaf: u32,
+    /// The time at which the pace reaches the next partition.
+    due_at: Instant,
+    /// The longest time for each partition with which the pass ends before the next one is due, in microseconds.
+    max_partition_us: u64,
+    /// The bytes that the pass has read since it started or stored its position.
+    unrecorded_bytes: u64,
+    /// For each ring slice that has indexes, the partition with which their check starts.
+    index_checks: BTreeMap<u8, PartitionId>,
 }
 
 /// The scrub's position in a range of Merkle leaves of one partition.
@@ -107,6 +138,9 @@ struct ScrubCursor {
     /// `changes` is its change count at the start.
     bytes: u64,
     changes: Option<u64>,
+    rows: u64,
+    /// The size of the rows that were collected or are waiting for tombstone GC.
+    garbage_bytes: u64,
     /// The oversized key groups that the scrub found in the current Merkle leaf, followed by the group being
     /// read.
     groups: Vec<GroupSize>,
@@ -121,6 +155,8 @@ pub struct Scrub {
     pass: Option<ScrubPass>,
     /// The time at which the next scrub of all the shard's partitions is due.
     next: Instant,
+    /// The hash that full passes have reached, if it is known.
+    position: Option<u64>,
     /// The open cursors by ID: the sweeps, and at most one other. Pages for other IDs are ignored.
     cursors: BTreeMap<u64, ScrubCursor>,
     /// The ID of the most recently opened cursor.
@@ -143,6 +179,7 @@ impl Default for Scrub {
             token_bucket: TokenBucket::new(0),
             pass: None,
             next: Instant(0),
+            position: None,
             cursors: BTreeMap::new(),
             cursor_id: 0,
             mismatched_leaves: BTreeMap::new(),
@@ -154,9 +191,18 @@ impl Default for Scrub {
 }
 
 impl Scrub {
+    /// Loads the position of the shard that covers `shard_range`.
+    ///
+    /// # Errors
+    /// Returns [`DecodeError`] if a record cannot be decoded.
+    pub fn load(meta: &MetaRecords, shard_range: PartitionId) -> Result<Self, DecodeError> {
+        let positions: BTreeMap<PartitionId, u64> = POSITIONS.all(meta)?.into_iter().collect();
+        Ok(Self { position: positions.get(&shard_range).copied(), ..Self::default() })
+    }
+
     /// Restarts the scrub after a partition split.
     pub fn reset_after_split(&mut self) {
-        *self = Self { cursor_id: self.cursor_id, ..Self::default() };
+        *self = Self { cursor_id: self.cursor_id, position: self.position, ..Self::default() };
     }
 
     /// Returns the progress of the current scrub pass, if there is one.
@@ -204,19 +250,45 @@ impl Scrub {
     fn start_pass(&mut self, local: &mut ShardContext<'_>) {
         let now = local.cx.now.monotonic;
         let is_full = now >= self.next;
-        let mut remaining = local.store.take_unindexed();
+        let mut partitions = local.store.take_unindexed();
+        let mut index_checks = BTreeMap::new();
         if is_full {
-            remaining.extend(local.store.readable_partitions());
+            partitions.extend(local.store.readable_partitions());
             self.next = now + local.cx.config.scrub_interval_us;
+            for slice in local.store.indexes.built_slices() {
+                if let Some(last) = partitions.iter().rfind(|id| ring_slice(KeyHash(id.range().0)) <= slice) {
+                    index_checks.insert(slice, *last);
+                } else {
+                    // The slice has no rows, but its recorded sizes may be wrong.
+                    local.store.indexes.request_check(slice);
+                }
+            }
         }
-        let first = local.cx.random() as usize % remaining.len().max(1);
-        let first = remaining.iter().nth(first).copied();
-        self.pass = first.map(|first| ScrubPass {
+        let mut remaining: VecDeque<_> = partitions.into_iter().collect();
+        // Without a position, a random start keeps the owners from reading the same partitions at the same time.
+        let random_index = local.cx.random() as usize % remaining.len().max(1);
+        let Some(random) = remaining.get(random_index) else { return };
+        let position = self.position.unwrap_or(random.range().0);
+        let passed = remaining.partition_point(|id| id.range().1 < position);
+        remaining.rotate_left(passed);
+        let first = remaining[0];
+        let first_leaf = (0..local.store.leaves_per_partition())
+            .find(|leaf| local.cluster.map.leaf_range(first, *leaf).1 >= position)
+            .unwrap_or(0);
+        if first_leaf > 0 {
+            // The pass must also cover the leaves before the position.
+            remaining.push_back(first);
+        }
+        self.pass = Some(ScrubPass {
             started_at: now,
             total: remaining.len(),
             is_full,
+            first_leaf,
+            due_at: now,
+            max_partition_us: self.next.since(now) / remaining.len() as u64,
+            unrecorded_bytes: 0,
+            index_checks,
             remaining,
-            first,
         });
     }
 
@@ -279,20 +351,51 @@ impl Scrub {
         }
     }
 
-    /// Returns a cursor over the next partition of the scrub pass.
+    /// Returns a cursor over the next partition of the scrub pass, unless the pass is pausing.
     fn next_partition(&mut self, local: &mut ShardContext<'_>) -> Option<ScrubCursor> {
         let pass = self.pass.as_mut()?;
-        let next = pass.remaining.range(pass.first..).next().or_else(|| pass.remaining.first()).copied();
-        let Some(partition) = next.and_then(|next| pass.remaining.take(&next)) else {
+        let Some(&partition) = pass.remaining.front() else {
             local.cx.stats.scrubs += u64::from(pass.is_full);
             self.pass = None;
             return None;
         };
-        let changes = local.store.change_count(local.cx, partition);
-        Some(ScrubCursor {
-            changes,
-            ..ScrubCursor::new(local, partition, 0, local.store.leaves_per_partition() - 1)
-        })
+        if pass.due_at > local.cx.now.monotonic + MAX_LEAD_US
+            && local.cx.disk_pressure == DiskPressure::Normal
+        {
+            return None;
+        }
+        pass.remaining.pop_front();
+        let first_leaf = std::mem::take(&mut pass.first_leaf);
+        let mut cursor =
+            ScrubCursor::new(local, partition, first_leaf, local.store.leaves_per_partition() - 1);
+        if first_leaf == 0 {
+            cursor.changes = local.store.change_count(local.cx, partition);
+            for (slice, _) in pass.index_checks.iter().filter(|(_, id)| **id == partition) {
+                local.store.indexes.request_check(*slice);
+            }
+        }
+        Some(cursor)
+    }
+
+    /// Updates the pace and the position of the pass, after its cursor has read a page that cost `bytes`.
+    fn advance_pass(&mut self, local: &mut ShardContext<'_>, cursor: &ScrubCursor, bytes: u64) {
+        let Some(pass) = &mut self.pass else { return };
+        let position = if cursor.leaf > cursor.last {
+            pass.due_at = pass.due_at + cursor.paced_duration_us(local.cx).min(pass.max_partition_us);
+            cursor.partition.range().1.wrapping_add(1)
+        } else {
+            local.cluster.map.leaf_range(cursor.partition, cursor.leaf).0
+        };
+        if !pass.is_full {
+            return;
+        }
+        self.position = Some(position);
+        pass.unrecorded_bytes += bytes;
+        if pass.unrecorded_bytes >= POSITION_INTERVAL_BYTES && local.cx.has_disk_space_for(SpaceUse::Frees) {
+            pass.unrecorded_bytes = 0;
+            let row = POSITIONS.keyed_row(&local.cx.shard_range, &position);
+            local.cx.commit(vec![row], DurabilityLevel::Written, Priority::Background);
+        }
     }
 
     /// Returns a scrub cursor over a Merkle leaf that did not match its digest.
@@ -320,6 +423,7 @@ impl Scrub {
         cursor.slowest_clock_ms = local.slowest_clock(cursor.partition);
         let mut cost = ROW_COST_BYTES;
         local.cx.stats.scrub_rows += page.rows.len() as u64;
+        cursor.rows += page.rows.len() as u64;
         let is_newest =
             cursor.requested_at_change.take() == Some(local.store.change_marker(cursor.partition));
         for (hashed_key, stored) in &page.rows {
@@ -336,14 +440,18 @@ impl Scrub {
         if !cursor.is_sweep {
             self.token_bucket.consume(cost);
         }
-        if page.next.is_some() {
-            cursor.after = page.next;
-            self.cursors.insert(number, cursor);
-        } else {
+        cursor.after = page.next;
+        if cursor.after.is_none() {
             while cursor.leaf <= cursor.last {
                 self.finish_leaf(local, &mut cursor);
             }
             cursor.update_size(local);
+        }
+        if !cursor.is_sweep && cursor.recheck.is_none() {
+            self.advance_pass(local, &cursor, cost);
+        }
+        if cursor.after.is_some() {
+            self.cursors.insert(number, cursor);
         }
         self.drive(local);
     }
@@ -404,9 +512,20 @@ impl ScrubCursor {
             recheck: None,
             bytes: 0,
             changes: None,
+            rows: 0,
+            garbage_bytes: 0,
             groups: Vec::new(),
             collections: Vec::new(),
         }
+    }
+
+    /// Returns the time that the pace of a pass allots to the rows that were read, in microseconds.
+    fn paced_duration_us(&self, cx: &StepContext) -> u64 {
+        if self.garbage_bytes * BYTES_PER_GARBAGE_BYTE >= self.bytes {
+            return 0;
+        }
+        let bytes = self.bytes + self.rows * ROW_COST_BYTES;
+        bytes.saturating_mul(1_000_000) / (PACE_BYTES_PER_SECOND >> cx.shard_range.depth)
     }
 
     /// Verifies a row, and purges or garbage-collects it if it is due. Returns `true` if it was.
@@ -443,8 +562,12 @@ impl ScrubCursor {
             |store: &ShardStore, leaf| store.leaf(hashed_key.partition, leaf).map(|leaf| leaf.count);
         let before = key_count(local.store, self.leaf);
         let newest = is_newest.then_some(stored);
+        let pending = self.remaining.pending();
         let is_collected =
             local.collect_scanned(hashed_key, object, newest, self.slowest_clock_ms, &mut self.remaining);
+        if is_collected || self.remaining.pending() > pending {
+            self.garbage_bytes += stored.len() as u64;
+        }
         // A row that was just removed is no longer part of the leaf's digest.
         if let Some(sum) = &mut self.sum
             && key_count(local.store, self.leaf) == before
@@ -479,7 +602,8 @@ impl ScrubCursor {
 
 impl Throttled for Scrub {
     fn is_busy(&self) -> bool {
-        self.pass.is_some() || self.cursors.len() > self.sweep_count()
+        // A pass that is pausing leaves its share to the other tasks.
+        self.pass.is_some() && !self.token_bucket.has_tokens() || self.cursors.len() > self.sweep_count()
     }
 
     /// A pass starts with every run, which is also when a node recovers or receives partitions.
@@ -494,4 +618,15 @@ impl Throttled for Scrub {
 
 const fn is_large(group: &GroupSize) -> bool {
     group.keys > limits::LARGE_GROUP_THRESHOLD.0 || group.bytes > limits::LARGE_GROUP_THRESHOLD.1
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn position_matches_golden_file() {
+        let row = POSITIONS.keyed_row(&PartitionId { prefix: 3, depth: 2 }, &7);
+        gramme_step::check_golden(&POSITIONS, row, &7, include_str!("../tests/golden/scrub-position-1.txt"));
+    }
 }

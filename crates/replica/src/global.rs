@@ -443,6 +443,9 @@ impl GlobalStep<'_> {
             PeerMessage::Progress(progress) => {
                 transfers.on_progress(&mut shard.context(cluster), from, id, &progress);
             }
+            PeerMessage::CatchingUp(notice) => {
+                self.for_each_shard(|cluster, shard| shard.on_catching_up(cluster, notice.node));
+            }
             PeerMessage::Roots(roots) => self.on_roots(from, id, &roots),
             PeerMessage::Leaves(leaves) => self.on_leaves(from, id, &leaves),
             // A shard message that waited until its sender's member state was updated.

@@ -41,7 +41,7 @@ pub(crate) struct Shard {
 
 impl Shard {
     /// Creates an idle shard.
-    pub(crate) fn new(cx: StepContext, store: ShardStore, memory: InFlightMemory) -> Self {
+    pub(crate) fn new(cx: StepContext, store: ShardStore, scrub: Scrub, memory: InFlightMemory) -> Self {
         Self {
             cx,
             store,
@@ -49,7 +49,7 @@ impl Shard {
             handoff: HintedHandoff::default(),
             anti_entropy: AntiEntropy::default(),
             cleanup: PartitionCleanup::default(),
-            scrub: Scrub::default(),
+            scrub,
             deferred: DeferredRequests::default(),
             probes: Probes::default(),
             is_active: false,
@@ -149,6 +149,9 @@ impl Shard {
         loop {
             if let Some((peer, since)) = self.cx.stale_replicas.pop_first() {
                 self.on_stale_replica(cluster, peer, since);
+            } else if let Some(write) = self.cx.missed_writes.pop() {
+                let Self { cx, store, anti_entropy, .. } = self;
+                anti_entropy.on_missed_write(&mut ShardContext { cx, cluster, store }, &write);
             } else if let Some(completion) = self.cx.completions.pop_front() {
                 self.dispatch_completion(cluster, completion);
             } else if let Some((id, message)) = self.cx.loopback.pop_front() {
@@ -355,6 +358,7 @@ impl Shard {
             | PeerMessage::Paxos(_)
             | PeerMessage::GetProgress(_)
             | PeerMessage::Progress(_)
+            | PeerMessage::CatchingUp(_)
             | PeerMessage::Roots(_)
             | PeerMessage::Leaves(_) => {
                 debug_assert_eq!(target, 0, "`shard_for` must send a node-wide message to shard 0");
@@ -375,7 +379,7 @@ impl Shard {
         let local = &mut ShardContext { cx, cluster, store };
         coordinator.on_undelivered(local, to, id, failure);
         handoff.on_failed(local, id);
-        anti_entropy.on_failed(local, to, id);
+        anti_entropy.on_failed(local, to, id, failure);
         cleanup.on_failed(local.cx.now.monotonic, id);
     }
 
@@ -434,6 +438,7 @@ impl Shard {
             ScanWaiter::Handoff(pass, target) => handoff.on_page(local, pass, target, result),
             ScanWaiter::Scrub(scan_id) => scrub.on_page(local, scan_id, result),
             ScanWaiter::Leaf(leaf, peer) => anti_entropy.on_leaf_page(local, peer, leaf, result),
+            ScanWaiter::CatchUp(number, peer) => anti_entropy.on_catch_up_page(local, peer, number, result),
             ScanWaiter::CompareRange(scan) => local.on_compare_page(&scan, result),
             ScanWaiter::IndexPass => local.on_index_pass_page(result),
             ScanWaiter::Dropping(partition) => cleanup.on_page(local, partition, result),
@@ -468,6 +473,12 @@ impl Shard {
     pub(crate) fn on_heartbeat(&mut self, cluster: &ClusterState) {
         let Self { cx, store, anti_entropy, .. } = self;
         anti_entropy.on_heartbeat(&mut ShardContext { cx, cluster, store });
+    }
+
+    /// Notifies anti-entropy that `node` is receiving writes that it has missed.
+    pub(crate) fn on_catching_up(&mut self, cluster: &ClusterState, node: NodeId) {
+        let Self { cx, store, anti_entropy, .. } = self;
+        anti_entropy.on_catching_up(&mut ShardContext { cx, cluster, store }, node);
     }
 
     /// Schedules an early anti-entropy exchange with a peer that is missing data, and lets reads repair it.

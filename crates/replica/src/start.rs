@@ -11,6 +11,7 @@ use gramme_cluster::{
 use gramme_coordinator::InFlightMemory;
 use gramme_merkle::{Leaf, Tree};
 use gramme_quorum::ActorEpoch;
+use gramme_repair::Scrub;
 use gramme_ring::{KeyHash, Layout, NodeId, PartitionId};
 use gramme_shard::{
     BOOT, DATA_LOSS, DataLossState, HINTS, HintTotals, MAX_EPOCHS_PER_RUN, NewEpoch, Partition,
@@ -200,7 +201,8 @@ fn create_shards(
             ShardIndexes::load(meta, shard_range).map_err(corrupt_record("the progress of index builds"))?;
         let store =
             ShardStore::new(cx.local_id(), &config.layout, state, indexes, actor_epoch, secret.random());
-        Ok(Shard::new(cx, store, memory.clone()))
+        let scrub = Scrub::load(meta, shard_range).map_err(corrupt_record("the position of the scrub"))?;
+        Ok(Shard::new(cx, store, scrub, memory.clone()))
     };
     (0..1 << bits).map(open).collect()
 }

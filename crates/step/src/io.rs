@@ -212,6 +212,8 @@ pub enum ScanRange {
     /// The hints for the given target node in one range of the ring. The partitions in the returned keys are
     /// not valid.
     Hints(NodeId, PartitionId),
+    /// The rows of these keys, in the given order. The scan has no cursor and no row limit ([`ScanPage::from_keys`]).
+    Keys(Vec<HashedKey>),
 }
 
 /// One page of scanned rows, in hashed key order.
@@ -221,6 +223,31 @@ pub struct ScanPage {
     /// The key to resume after, if more rows follow. This is the last row that was examined, whether or not
     /// it still exists.
     pub next: Option<HashedKey>,
+}
+
+impl ScanPage {
+    /// Reads the page for [`ScanRange::Keys`] with `load`. The page ends early if its rows are large.
+    ///
+    /// # Errors
+    ///
+    /// Returns the first error of `load`.
+    pub fn from_keys<E>(
+        keys: &[HashedKey],
+        load: impl Fn(&HashedKey) -> Result<Option<Bytes>, E>,
+    ) -> Result<Self, E> {
+        const MAX_BYTES: usize = 1 << 20;
+        let mut rows = Vec::new();
+        let mut bytes = 0;
+        for hashed_key in keys {
+            let Some(stored) = load(hashed_key)? else { continue };
+            bytes += stored.len();
+            rows.push((hashed_key.clone(), stored));
+            if bytes >= MAX_BYTES {
+                return Ok(Self { rows, next: Some(hashed_key.clone()) });
+            }
+        }
+        Ok(Self { rows, next: None })
+    }
 }
 
 /// An action that the replica state machine requests from the driver.

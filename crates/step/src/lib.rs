@@ -30,6 +30,6 @@ pub use ops::{
     Superseded, WriteOptions, WriteWaiter, done_status,
 };
 pub use space_use::SpaceUse;
-pub use step_context::{GlobalTask, StepContext, max_requests_per_shard, shard_for};
+pub use step_context::{GlobalTask, MissedWrite, StepContext, max_requests_per_shard, shard_for};
 pub use throttle::{REPAIR_WEIGHT, Throttled, ThrottledTasks, adapt};
 pub use timers::{Timer, Timers};

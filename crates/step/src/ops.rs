@@ -45,7 +45,7 @@ pub struct CachedObject {
 
 impl CachedObject {
     /// Returns the object's digest, as added to its Merkle leaf or to its target's hint totals.
-    pub(crate) fn digest(&self, key: &Key) -> Digest {
+    pub fn digest(&self, key: &Key) -> Digest {
         self.digest.unwrap_or_else(|| digest_of(key, &self.object))
     }
 
@@ -206,6 +206,8 @@ pub enum ScanWaiter {
     /// An anti-entropy comparison of Merkle leaves that is waiting for scanned rows, identified by its ID and
     /// peer.
     Leaf(u64, NodeId),
+    /// A read of rows that a peer has missed, identified by its ID and the peer.
+    CatchUp(u64, NodeId),
     /// The background scrub that is waiting for a page of scanned rows, with the ID of its cursor.
     Scrub(u64),
     /// The deletion of a partition that this node no longer owns, which is waiting for the next page of rows

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use gramme_admission::AdaptiveThrottle;
-use gramme_api::{HostStatus, MAX_SHARDS, Response, Stats, is_within, shard_of};
+use gramme_api::{HashedKey, HostStatus, MAX_SHARDS, Response, Stats, is_within, shard_of};
 use gramme_base::{ClusterVersion, planted};
 use gramme_object::Object;
 use gramme_ring::{KeyHash, NodeId, PartitionId};
@@ -34,6 +34,13 @@ pub enum GlobalTask {
     Input(Input),
     Completion(Completion),
     Timer(Timer),
+}
+
+/// A write that an owner has not acknowledged, and that no fallback has stored for it.
+#[derive(Debug)]
+pub struct MissedWrite {
+    pub owner: NodeId,
+    pub hashed_key: HashedKey,
 }
 
 /// A shard's environment for running a step: its configuration, clock, timers, commit tracker and pending
@@ -81,6 +88,8 @@ pub struct StepContext {
     pub completions: VecDeque<Completion>,
     /// The peers that are missing data, and since when. The shard schedules an early anti-entropy exchange with each.
     pub stale_replicas: BTreeMap<NodeId, Instant>,
+    /// The missed writes that are waiting to be passed to anti-entropy.
+    pub missed_writes: Vec<MissedWrite>,
     /// The highest commit log position that this shard has received for each peer and timeline, awaiting
     /// node-wide processing.
     pub peer_positions: BTreeMap<(NodeId, u64), u64>,
@@ -165,6 +174,7 @@ impl StepContext {
             captured_replies: VecDeque::new(),
             completions: VecDeque::new(),
             stale_replicas: BTreeMap::new(),
+            missed_writes: Vec::new(),
             peer_positions: BTreeMap::new(),
             tasks: VecDeque::new(),
             out: Vec::new(),
@@ -196,6 +206,11 @@ impl StepContext {
     /// Returns this shard's share of the limit on concurrent client requests.
     pub fn max_requests(&self) -> usize {
         max_requests_per_shard(self.config.max_requests, 1 << self.shard_range.depth)
+    }
+
+    /// Returns the memory that the object cache shares with the keys that peers have missed, in bytes.
+    pub const fn cache_memory_bytes(&self) -> u64 {
+        self.limits.cache_bytes.saturating_add(self.spare_memory_bytes)
     }
 
     /// Returns this node's ID.

@@ -53,21 +53,6 @@ pub struct RowKey {
 
 gramme_base::structs! { RowKey { namespace: Namespace, hash: u64, key: Bytes } }
 
-impl RowKey {
-    /// Returns the hash that represents this row key in the in-memory filters that let reads skip the storage
-    /// engine for absent keys, or `None` if the filters do not cover its namespace.
-    pub(crate) fn filter_hash(&self) -> Option<u64> {
-        // Many keys may share `self.hash`, so mix in the full key.
-        let hash = || self.hash ^ xxh3_64(&self.key);
-        match self.namespace {
-            Namespace::Data => Some(hash()),
-            Namespace::Hint(target) => Some(hash() ^ target.rotate_left(32) ^ 0x68696e74),
-            // Only the scrub looks up such a row, and expects it to exist.
-            Namespace::Index => None,
-        }
-    }
-}
-
 /// One operation in a write batch.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum BatchOp {

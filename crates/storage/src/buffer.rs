@@ -2,8 +2,8 @@
 //! engine.
 //!
 //! The buffer has two memtables. Writes go to the active memtable. A checkpoint freezes that memtable and
-//! writes it to the engine while a new active memtable fills. Reads check the active memtable, the frozen
-//! memtable and the key filter before they query the engine.
+//! writes it to the engine while a new active memtable fills. Reads check the active and the frozen
+//! memtable before they query the engine.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -17,7 +17,6 @@ use gramme_merkle::Leaf;
 use gramme_ring::PartitionId;
 
 use crate::batch::{BatchOp, Namespace, RowKey, WriteBatch};
-use crate::filter::Filters;
 use crate::index_gaps::IndexGaps;
 use crate::object_map::{BufferedRow, ObjectMap};
 
@@ -82,7 +81,6 @@ pub(crate) struct Buffer {
     pub(crate) partitions: HashMap<PartitionId, PartitionState>,
     /// The sequence number of the last applied batch.
     pub(crate) sequence: u64,
-    pub(crate) filters: Filters,
     pub(crate) index_gaps: IndexGaps,
 }
 
@@ -102,12 +100,7 @@ impl Buffer {
                 if name.namespace == Namespace::Index {
                     self.index_gaps.on_insert(&name);
                 }
-                let hash = name.filter_hash();
-                let old = self.active.insert(name, BufferedRow::Data { digest, value });
-                // If this replaces a buffered value, the filters already contain the key.
-                if let Some(hash) = hash.filter(|_| !matches!(old, Some(BufferedRow::Data { .. }))) {
-                    self.filters.insert(hash);
-                }
+                self.active.insert(name, BufferedRow::Data { digest, value });
             }
             BatchOp::DeleteObject { name } => {
                 if name.namespace == Namespace::Index {
@@ -169,10 +162,7 @@ impl Buffer {
         match self.active.objects.get(name).or_else(frozen) {
             Some(BufferedRow::Data { value, .. }) => BufferLookup::Hit(value.clone()),
             Some(BufferedRow::Removed) => BufferLookup::Absent,
-            None if name.filter_hash().is_none_or(|hash| self.filters.may_contain(hash)) => {
-                BufferLookup::Miss
-            }
-            None => BufferLookup::Absent,
+            None => BufferLookup::Miss,
         }
     }
 
@@ -211,16 +201,6 @@ impl Buffer {
         if self.partitions.contains_key(&partition) {
             self.active.partitions.insert(partition);
         }
-    }
-
-    /// Starts rebuilding the key filters, beginning with the buffered keys. The caller then scans the
-    /// engine's keys.
-    pub(crate) fn start_filter_rebuild(&mut self) {
-        let Self { active, frozen, filters, .. } = self;
-        let memtables = frozen.iter().map(Arc::as_ref).chain([&*active]);
-        filters.start_rebuild(
-            memtables.flat_map(|memtable| memtable.objects.iter().filter_map(|(name, _)| name.filter_hash())),
-        );
     }
 
     /// Returns the frozen memtable, if any, followed by the active memtable.
@@ -290,8 +270,7 @@ impl Memtable {
         self.bytes + self.partition_bytes
     }
 
-    /// Inserts a row and returns the row that it replaced.
-    fn insert(&mut self, name: RowKey, row: BufferedRow) -> Option<BufferedRow> {
+    fn insert(&mut self, name: RowKey, row: BufferedRow) {
         let cost = |row: &BufferedRow| match row {
             BufferedRow::Data { value, .. } => value.len() as u64,
             BufferedRow::Removed => 0,
@@ -299,6 +278,8 @@ impl Memtable {
         let added = ROW_OVERHEAD_BYTES + name.key.len() as u64;
         self.bytes += added + cost(&row);
         self.written_bytes += cost(&row);
-        self.objects.insert(name, row).inspect(|old| self.bytes -= added + cost(old))
+        if let Some(old) = self.objects.insert(name, row) {
+            self.bytes -= added + cost(&old);
+        }
     }
 }

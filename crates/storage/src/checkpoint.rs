@@ -13,32 +13,23 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
 use std::thread::Thread;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use gramme_engine::{EngineError, EngineOp, Fault};
 use gramme_log::raw::{free_gradually, persist_temp, write_temp};
 
-use crate::batch::RowKey;
+use crate::batch::{Namespace, RowKey};
 use crate::buffer::Snapshot;
 use crate::committer::CommitterCommand;
 use crate::directory::with_copy;
 use crate::error::CommitError;
 use crate::events::Event;
-use crate::filter::{Filter, FilterBuilder};
 use crate::manifest::Manifest;
 use crate::object_map::BufferedRow;
 use crate::rows;
 use crate::shared::{SPACE_CHECK_INTERVAL, Shared};
 use crate::space::Trigger;
 use crate::stats::add;
-
-/// The ratio of sleep time to work time for building the key filters while the buffer is less than half full.
-const THROTTLE_SLEEP_FACTOR: u32 = 2;
-/// The longest such sleep. The work can take arbitrarily long if the disk or the process stalls.
-const MAX_THROTTLE_SLEEP: Duration = Duration::from_secs(1);
-
-/// The delay before retrying a filter rebuild after reading the engine's keys failed.
-const FILTER_BUILD_BACKOFF: Duration = Duration::from_secs(60);
 
 /// A request to the checkpointer thread.
 #[derive(Debug)]
@@ -88,36 +79,19 @@ pub(crate) struct Checkpointer {
     last_checkpoint_attempt: Instant,
     compactor: Thread,
     postponed: Option<Postponed>,
-    filter_builder: Option<FilterBuilder>,
-    /// The time at which a rebuild of the in-memory key filters last failed to read the storage engine's
-    /// keys.
-    filter_build_failed_at: Option<Instant>,
 }
 
 impl Checkpointer {
     pub(crate) fn new(shared: Arc<Shared>, commands: Sender<CommitterCommand>, compactor: Thread) -> Self {
-        Self {
-            shared,
-            commands,
-            last_checkpoint_attempt: Instant::now(),
-            compactor,
-            postponed: None,
-            filter_builder: None,
-            filter_build_failed_at: None,
-        }
+        Self { shared, commands, last_checkpoint_attempt: Instant::now(), compactor, postponed: None }
     }
 
     pub(crate) fn run(mut self, requests: &Receiver<CheckpointRequest>) {
         gramme_engine::lower_thread_priority();
-        // If the store was opened without scanning the rows, the key filters have not been built yet.
-        self.build_filters();
         loop {
             let interval = self.shared.checkpoint_limits().interval;
-            let wait = if self.filter_builder.is_some() && !self.shared.has_failed() {
-                Duration::ZERO
-            } else {
-                interval.saturating_sub(self.last_checkpoint_attempt.elapsed()).min(SPACE_CHECK_INTERVAL)
-            };
+            let wait =
+                interval.saturating_sub(self.last_checkpoint_attempt.elapsed()).min(SPACE_CHECK_INTERVAL);
             match requests.recv_timeout(wait) {
                 Ok(CheckpointRequest::Stop) | Err(RecvTimeoutError::Disconnected) => return,
                 Ok(CheckpointRequest::Now(done)) => {
@@ -135,38 +109,6 @@ impl Checkpointer {
                 Ok(CheckpointRequest::IfNeeded) | Err(RecvTimeoutError::Timeout) => {
                     self.consider_checkpoint(Trigger::Poll);
                 }
-            }
-            if !self.shared.has_failed() {
-                self.build_filters();
-            }
-        }
-    }
-
-    /// Starts or continues rebuilding the key filters from the engine's keys, if a rebuild is due.
-    fn build_filters(&mut self) {
-        let Some(builder) = &mut self.filter_builder else {
-            let mut buffer = self.shared.buffer();
-            let is_paused =
-                self.filter_build_failed_at.is_some_and(|failed| failed.elapsed() < FILTER_BUILD_BACKOFF);
-            self.filter_builder =
-                (!is_paused && buffer.filters.needs_rebuild()).then(|| FilterBuilder::start(&mut buffer));
-            return;
-        };
-        let started_at = Instant::now();
-        match builder.read_batch(self.shared.engine()) {
-            Ok(true) => self.throttle(started_at.elapsed()),
-            Ok(false) => {
-                let mut buffer = self.shared.buffer();
-                if let Some(builder) = self.filter_builder.take() {
-                    builder.finish(&mut buffer);
-                }
-            }
-            Err(error) => {
-                tracing::warn!(%error, "cannot read the engine's keys to build the key filter; writes of new keys are slower \
-                     until a retry succeeds");
-                self.shared.record_engine_error(&error);
-                self.filter_builder = None;
-                self.filter_build_failed_at = Some(Instant::now());
             }
         }
     }
@@ -299,11 +241,8 @@ impl Checkpointer {
     fn engine_ops(&self, snapshot: &Snapshot) -> Vec<EngineOp> {
         let &Snapshot { ref frozen, ref partitions, sequence, .. } = snapshot;
         let mut ops = Vec::new();
-        // Do not lock the buffer for each row. This thread has a low priority, and if it is preempted while it
-        // holds the lock, all reads and commits wait.
-        let chunked = self.shared.buffer().filters.chunked();
         for (number, (name, pending)) in frozen.objects.iter().enumerate() {
-            self.object_ops(name, pending, chunked.as_ref(), chunk_id(sequence, number), &mut ops);
+            self.object_ops(name, pending, chunk_id(sequence, number), &mut ops);
         }
         let split = partitions.iter().filter(|(_, state)| state.is_none());
         ops.extend(split.map(|(partition, _)| EngineOp::Remove(rows::partition_key(*partition))));
@@ -326,39 +265,18 @@ impl Checkpointer {
         ops
     }
 
-    /// Sleeps to leave CPU time and disk bandwidth for client requests, unless the buffer is at least half
-    /// full.
-    fn throttle(&self, worked: Duration) {
-        if self.shared.buffer().bytes() < self.shared.options.buffer_bytes / 2 {
-            std::thread::sleep(throttle_sleep(worked));
-        }
-    }
-
     /// Adds the operations that store one object.
-    fn object_ops(
-        &self,
-        name: &RowKey,
-        pending: &BufferedRow,
-        chunked: Option<&Filter>,
-        id: u64,
-        ops: &mut Vec<EngineOp>,
-    ) {
+    fn object_ops(&self, name: &RowKey, pending: &BufferedRow, id: u64, ops: &mut Vec<EngineOp>) {
         let key = name.engine_key();
-        let hash = name.filter_hash();
-        let had_chunks = hash.is_some_and(|hash| chunked.is_none_or(|chunked| chunked.may_contain(hash)));
         // If the header cannot be read, its chunks stay. That wastes space, but one bad block must not stop all checkpoints.
-        if had_chunks
-            && let Ok(Some(header)) =
-                self.shared.engine().get(&key).inspect_err(|error| self.shared.record_engine_error(error))
+        if name.namespace != Namespace::Index
+            && let Err(error) = rows::remove_chunks(self.shared.engine(), &key, ops)
         {
-            rows::remove_chunks(&key, &header, ops);
+            self.shared.record_engine_error(&error);
         }
         match pending {
             BufferedRow::Removed => ops.push(EngineOp::Remove(key)),
             BufferedRow::Data { digest, value } => {
-                if let Some(hash) = hash.filter(|_| rows::is_chunked(value.len())) {
-                    self.shared.buffer().filters.insert_chunked(hash);
-                }
                 rows::put_data(key, *digest, value, id, ops);
             }
         }
@@ -386,20 +304,4 @@ impl Checkpointer {
 /// chunks.
 fn chunk_id(sequence: u64, number: usize) -> u64 {
     sequence.rotate_left(24) ^ number as u64
-}
-
-/// Returns the time for which the checkpointer sleeps after it has `worked`. No checkpoint can start meanwhile.
-fn throttle_sleep(worked: Duration) -> Duration {
-    MAX_THROTTLE_SLEEP.min(worked * THROTTLE_SLEEP_FACTOR)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn pause_of_process_does_not_prolong_sleep() {
-        assert_eq!(throttle_sleep(Duration::from_millis(5)), Duration::from_millis(10));
-        assert_eq!(throttle_sleep(Duration::from_secs(86_400)), MAX_THROTTLE_SLEEP);
-    }
 }

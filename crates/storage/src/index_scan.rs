@@ -180,7 +180,7 @@ impl<'a> Chunk<'a> {
         let mut visited = 0;
         let mut visit = |key: &[u8], header: Option<Bytes>| {
             if let Some(header) = header {
-                checked = rows::read_header(key, &header).map(drop);
+                checked = rows::read_digest(key, &header).map(drop);
                 if let Some(name) = RowKey::from_engine_key_in(Namespace::Index, key)
                     && self.buffered.binary_search_by(|(other, _)| self.range.order(other, &name)).is_err()
                 {
@@ -198,7 +198,8 @@ impl<'a> Chunk<'a> {
         };
         let from = self.range.from.engine_key();
         let to = self.range.to.engine_key();
-        let range = ScanRange { from: &from, to: Some(&to), is_reversed: self.range.is_reversed };
+        let range =
+            ScanRange { from: &from, to: Some(&to), is_reversed: self.range.is_reversed, is_cached: true };
         self.shared.engine().scan(range, &mut visit)?;
         checked?;
         stored.costs.push(cost);

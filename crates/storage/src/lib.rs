@@ -10,7 +10,6 @@ mod corruption_marker;
 mod directory;
 mod error;
 mod events;
-mod filter;
 #[cfg(any(test, fuzzing))]
 #[doc(hidden)]
 pub mod fuzz;

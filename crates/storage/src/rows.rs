@@ -9,11 +9,15 @@
 //!
 //! Every value starts with a CRC-32 of its key and content. The content of a data row is
 //! `digest u128 ‖ 0 ‖ object`. Objects over 4 KiB are stored in separate chunks of at most 16 KiB, and their
-//! row contains only the header `digest ‖ 1 ‖ length u32 ‖ id u64`. Verification at startup therefore needs
-//! to read only the headers. Chunks also avoid large values, which sled stores in files that it never syncs.
+//! row contains only the header `digest ‖ 1 ‖ length u32 ‖ id u64`. Chunks limit the size of an engine's
+//! blocks, which a merge holds for each run, and which a read of a neighboring key must load. sled would also store large
+//! values in files that it never syncs.
+//!
+//! Such an object also has an empty *chunk marker*, whose key is a type followed by the key of its row. The markers are
+//! stored together, so a checkpoint finds the chunks to remove without reading every row that it replaces.
 
 use bytes::{Buf, BufMut, Bytes};
-use gramme_engine::{Engine, EngineOp};
+use gramme_engine::{Engine, EngineError, EngineOp};
 use gramme_merkle::{Digest, Leaf};
 use gramme_ring::PartitionId;
 
@@ -35,6 +39,7 @@ const TAG_CHUNK: u8 = 5;
 const TAG_CHECKPOINT: u8 = 6;
 const TAG_HINT: u8 = 7;
 const TAG_INDEX: u8 = 8;
+const TAG_CHUNK_MARKER: u8 = 9;
 
 /// The largest object that is stored in its own row instead of in chunks.
 const INLINE_BYTES: usize = 4 << 10;
@@ -159,6 +164,10 @@ pub(crate) fn meta_key(name: &[u8]) -> Vec<u8> {
     [&[TAG_META], name].concat()
 }
 
+fn chunk_marker_key(name: &[u8]) -> Vec<u8> {
+    [&[TAG_CHUNK_MARKER], name].concat()
+}
+
 fn chunk_key(hash: u64, id: u64, number: u32) -> Vec<u8> {
     let mut out = Vec::with_capacity(21);
     out.put_u8(TAG_CHUNK);
@@ -194,7 +203,7 @@ fn checksum(key: &[u8], value: &[u8]) -> u32 {
 
 /// Adds the operations that store an object, in chunks if it is large. `id` must not have been used for this row before.
 pub(crate) fn put_data(name: Vec<u8>, digest: Digest, value: &[u8], id: u64, ops: &mut Vec<EngineOp>) {
-    let mut header = Vec::with_capacity(4 + 17 + if is_chunked(value.len()) { 12 } else { value.len() });
+    let mut header = Vec::with_capacity(4 + 17 + if value.len() > INLINE_BYTES { 12 } else { value.len() });
     // The checksum is filled in last, so that the object is copied only once.
     header.put_u32_le(0);
     header.put_u128_le(digest.0);
@@ -203,6 +212,9 @@ pub(crate) fn put_data(name: Vec<u8>, digest: Digest, value: &[u8], id: u64, ops
         header.extend_from_slice(value);
     } else {
         let hash = hash_of(&name).unwrap_or(0);
+        let marker = chunk_marker_key(&name);
+        let checksummed = append_checksum(&marker, &[]);
+        ops.push(EngineOp::Put(marker, checksummed));
         header.put_u8(CHUNKED);
         header.put_u32_le(value.len() as u32);
         header.put_u64_le(id);
@@ -218,26 +230,31 @@ pub(crate) fn put_data(name: Vec<u8>, digest: Digest, value: &[u8], id: u64, ops
 }
 
 /// Adds the operations that remove the chunks of a stored object, if it has any.
-pub(crate) fn remove_chunks(name: &[u8], checksummed_header: &Bytes, ops: &mut Vec<EngineOp>) {
-    // If the header is unreadable, its chunks stay, which wastes disk space but loses no data.
-    let Ok(header) = verify_checksum(name, checksummed_header) else { return };
-    let Ok(RowHeader { location: ValueLocation::Chunked { length, id }, .. }) = decode_header(header) else {
-        return;
-    };
-    let Some(hash) = hash_of(name) else { return };
-    let keys = (0..length.div_ceil(CHUNK_BYTES)).map(|number| chunk_key(hash, id, number as u32));
-    ops.extend(keys.map(EngineOp::Remove));
+pub(crate) fn remove_chunks(
+    engine: &dyn Engine,
+    name: &[u8],
+    ops: &mut Vec<EngineOp>,
+) -> Result<(), EngineError> {
+    let marker = chunk_marker_key(name);
+    if engine.get(&marker)?.is_none() {
+        return Ok(());
+    }
+    // If the header is corrupt, its chunks stay, which wastes disk space but loses no data.
+    if let Some(header) = engine.get(name)?
+        && let Ok(header) = verify_checksum(name, &header).and_then(decode_header)
+        && let ValueLocation::Chunked { length, id } = header.location
+        && let Some(hash) = hash_of(name)
+    {
+        let keys = (0..length.div_ceil(CHUNK_BYTES)).map(|number| chunk_key(hash, id, number as u32));
+        ops.extend(keys.map(EngineOp::Remove));
+    }
+    ops.push(EngineOp::Remove(marker));
+    Ok(())
 }
 
-/// Returns `true` if an object of this size is stored in chunks.
-pub(crate) const fn is_chunked(bytes: usize) -> bool {
-    bytes > INLINE_BYTES
-}
-
-/// Reads an object's digest, and whether the object is stored in chunks, without reading the object.
-pub(crate) fn read_header(name: &[u8], checksummed_header: &Bytes) -> Result<(Digest, bool), ReadError> {
-    let RowHeader { digest, location } = decode_header(verify_checksum(name, checksummed_header)?)?;
-    Ok((digest, matches!(location, ValueLocation::Chunked { .. })))
+/// Reads an object's digest without reading its chunks.
+pub(crate) fn read_digest(name: &[u8], checksummed_header: &Bytes) -> Result<Digest, ReadError> {
+    Ok(decode_header(verify_checksum(name, checksummed_header)?)?.digest)
 }
 
 /// Reads an object and its digest, including its chunks.
@@ -258,7 +275,7 @@ pub(crate) fn get_data(
 }
 
 fn collect_chunks(engine: &dyn Engine, hash: u64, id: u64, length: usize) -> Result<Bytes, ReadError> {
-    let mut value = Vec::new();
+    let mut value = Vec::with_capacity(length);
     for number in 0..length.div_ceil(CHUNK_BYTES) {
         let key = chunk_key(hash, id, number as u32);
         let checksummed = engine.get(&key)?.ok_or(ReadError::Corrupt("a chunk is missing"))?;
@@ -327,4 +344,31 @@ pub(crate) fn decode_partition(mut bytes: Bytes) -> Option<PartitionState> {
 /// Decodes a Merkle tree leaf from the value of its storage engine row.
 pub(crate) fn decode_leaf(bytes: &Bytes) -> Option<Leaf> {
     Leaf::from_bytes(bytes)
+}
+
+#[cfg(test)]
+mod tests {
+    use gramme_engine::{EngineKind, scan_prefix};
+
+    use super::*;
+    use crate::Options;
+
+    #[test]
+    fn replaced_object_leaves_no_chunk_or_marker() {
+        for kind in EngineKind::ALL {
+            let directory = tempfile::tempdir().expect("a directory");
+            let engine =
+                kind.create(directory.path(), Options::new(*kind, 0).engine_sizes()).expect("an engine");
+            let name = hash_start_key(Namespace::Data, 7);
+            for (id, (chunks, expected_rows)) in (0..).zip([(3, 5), (1, 3), (2, 4), (0, 1)]) {
+                let mut ops = Vec::new();
+                remove_chunks(&*engine, &name, &mut ops).expect("a read");
+                put_data(name.clone(), Digest(0), &vec![0; chunks * CHUNK_BYTES], id, &mut ops);
+                engine.apply(ops).expect("a write");
+                let mut rows = 0;
+                scan_prefix(&*engine, &[], &mut |_, _| rows += 1).expect("a scan");
+                assert_eq!(rows, expected_rows, "{kind:?}");
+            }
+        }
+    }
 }

@@ -102,9 +102,12 @@ pub(crate) fn page(shared: &Shared, range: &Range, limit: usize) -> Result<Page,
         .or_else(|| prefix_end(&rows::namespace_prefix(range.namespace)))
         .unwrap_or_default();
     let from = from.engine_key();
-    shared
-        .engine()
-        .scan(ScanRange { from: &from, to: Some(&end), is_reversed: range.is_reversed }, &mut visit)?;
+    // Clients read the pages of a key group repeatedly.
+    let is_cached = !range.prefix.is_empty();
+    shared.engine().scan(
+        ScanRange { from: &from, to: Some(&end), is_reversed: range.is_reversed, is_cached },
+        &mut visit,
+    )?;
     // The sort is stable, so deduplication keeps the newest row for each key.
     rows.sort_by(|(one, _), (other, _)| if range.is_reversed { other.cmp(one) } else { one.cmp(other) });
     rows.dedup_by(|(one, _), (other, _)| one == other);

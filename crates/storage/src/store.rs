@@ -343,9 +343,12 @@ impl Store {
     /// exist, and `None` if an engine lookup is required.
     #[must_use]
     pub fn get_buffered(&self, name: &RowKey) -> Option<Option<Bytes>> {
-        match self.shared.buffer().get(name) {
+        let buffered = self.shared.buffer().get(name);
+        match buffered {
             BufferLookup::Hit(value) => Some(Some(value)),
             BufferLookup::Absent => Some(None),
+            // A row leaves the buffer only after the engine has it.
+            BufferLookup::Miss if !self.shared.engine().may_contain(&name.engine_key()) => Some(None),
             BufferLookup::Miss => None,
         }
     }

@@ -23,7 +23,6 @@ use gramme_ring::{KeyHash, PartitionId};
 use crate::batch::{BatchOp, Namespace, RowKey, WriteBatch};
 use crate::buffer::Buffer;
 use crate::error::ReadError;
-use crate::filter::KeyFilters;
 use crate::object_map::BufferedRow;
 use crate::options::Options;
 use crate::rows;
@@ -74,7 +73,7 @@ pub(crate) fn sum_leaves(
 /// Scans stored object rows for corruption, and buffers corrections that delete bad rows and fix Merkle leaves.
 ///
 /// The scan covers the `suspect` key hashes, the partitions whose stored leaves do not add up to their total, and all
-/// hints. If that includes every object, it also builds the Bloom filters.
+/// hints.
 ///
 /// Leaves and totals are recomputed from the readable rows, and unreadable rows are deleted. If `is_deep` is
 /// `true`, the chunks of large objects are read too.
@@ -103,16 +102,6 @@ pub(crate) fn verify(
     let reader =
         Reader { engine, indexer, known_partitions: &known_partitions, pending: &pending, validate_object };
     let found = reader.sum(&scope, &stored)?;
-    if scope.is_complete() {
-        let mut known = KeyFilters::with_capacity(found.hashes.len() as u64 + pending.len() as u64);
-        for hash in pending.keys().filter_map(RowKey::filter_hash) {
-            known.add(hash, false);
-        }
-        for (hash, is_chunked) in &found.hashes {
-            known.add(*hash, *is_chunked);
-        }
-        buffer.filters.finish_rebuild(known);
-    }
 
     let mut corrupt_partitions = compare_totals(buffer, &found.leaves, leaf_bits);
     let mut has_orphan_rows = false;
@@ -222,13 +211,11 @@ fn first_hash(partition: PartitionId, leaf: u32, leaf_bits: u8) -> u64 {
         | u64::from(leaf).checked_shl(64 - u32::from(leaf_bits)).unwrap_or(0) >> partition.depth
 }
 
-/// The Merkle sums, key hashes and unreadable rows collected by scanning part of the engine.
+/// The Merkle sums and unreadable rows collected by scanning part of the engine.
 #[derive(Default)]
 struct ScanTotals {
     leaves: Leaves,
     hints: BTreeMap<(u64, u8), Leaf>,
-    /// The Bloom filter hash of each scanned object's key, and whether the object is stored in chunks.
-    hashes: Vec<(u64, bool)>,
     /// The rows to delete because they are corrupt or belong to no partition, each with the reason.
     unreadable: Vec<(RowKey, String)>,
 }
@@ -259,7 +246,6 @@ impl ScanTotals {
         for (target, sum) in other.hints {
             self.hints.entry(target).or_default().add(sum);
         }
-        self.hashes.extend(other.hashes);
         self.unreadable.extend(other.unreadable);
     }
 }
@@ -357,13 +343,10 @@ impl Reader<'_> {
         key: &[u8],
         header: &Bytes,
     ) -> Result<(), EngineError> {
-        let read = rows::read_header(key, header);
-        let is_chunked = read.as_ref().is_ok_and(|(_, is_chunked)| *is_chunked);
-        found.hashes.extend(name.filter_hash().map(|hash| (hash, is_chunked)));
         if self.pending.contains_key(&name) {
             return Ok(());
         }
-        let checked = read.and_then(|(digest, _)| {
+        let checked = rows::read_digest(key, header).and_then(|digest| {
             let validate_object = self.validate_object.filter(|_| name.namespace != Namespace::Index);
             let Some(validate_object) = validate_object else { return Ok(digest) };
             match rows::get_data(self.engine, key, header) {

@@ -646,7 +646,7 @@ fn hints_are_stored_separately_from_data() {
 /// The Bloom filter avoids engine lookups for keys that were never written, including after a restart.
 #[test]
 fn bloom_filter_avoids_engine_lookup_for_absent_keys() {
-    let mut fixture = TestStore::new(EngineKind::Sled);
+    let mut fixture = TestStore::new(EngineKind::Fjall);
     for key in 0..500 {
         fixture.put(&format!("key-{key}"), 20, false);
     }

@@ -659,16 +659,13 @@ async fn send_large(
             frame = frames.recv() => frame,
         };
         let Some((frame, _permits)) = frame else { return };
-        let mut bytes = Vec::new();
-        frame.encode(&mut bytes);
-        // The permits cover only one copy.
-        drop(frame);
+        let bytes = frame.size();
         // If a node does not accept the frame in time, only the stream is reset. The connection stays open,
         // and the requester has its own timeout. A client is disconnected instead.
         let mut stream = None;
         let sent = tokio::time::timeout(
             large_frame_timeout(&connection),
-            send_one(&connection, &mut stream, priority.quic_priority() - position, &bytes),
+            send_one(&connection, &mut stream, priority.quic_priority() - position, frame),
         )
         .await;
         if !matches!(sent, Ok(Ok(()))) {
@@ -682,7 +679,7 @@ async fn send_large(
             }
         }
         if sent.is_err() {
-            tracing::warn!(role = ?connection.inner.role, bytes = bytes.len(), "timed out while sending a large message");
+            tracing::warn!(role = ?connection.inner.role, bytes, "timed out while sending a large message");
         }
         if priority == Priority::Background {
             in_flight.extend(stream);
@@ -694,11 +691,11 @@ async fn send_one(
     connection: &Connection,
     stream: &mut Option<SendStream>,
     priority: i32,
-    bytes: &[u8],
+    frame: Frame,
 ) -> Result<(), ()> {
     let stream = stream.insert(connection.inner.quic.open_uni().await.map_err(drop)?);
     stream.set_priority(priority).map_err(drop)?;
-    stream.write_all(bytes).await.map_err(drop)?;
+    stream.write_all_chunks(&mut frame.into_chunks()).await.map_err(drop)?;
     stream.finish().map_err(drop)
 }
 
@@ -762,6 +759,10 @@ async fn read_large(
         decoder.feed(&chunk.bytes, &mut frames).map_err(|error| violation(&error.to_string()))?;
         if frames.len() > 1 || (frames.len() == 1 && !decoder.is_empty()) {
             return Err(violation("more than one frame on a large-frame stream"));
+        }
+        // A client gets memory only for the bytes that it has sent.
+        if connection.inner.client_limits.is_none() {
+            decoder.reserve_frame();
         }
         if let Some(client_limits) = &connection.inner.client_limits
             && let Some(id) = frames.first().map(|frame| frame.id).or_else(|| decoder.partial_id())

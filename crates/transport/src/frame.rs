@@ -9,6 +9,8 @@
 
 use bytes::{Buf, BufMut, Bytes};
 
+use crate::settings::LARGE_FRAME_THRESHOLD_BYTES;
+
 /// The maximum length of a frame, in bytes.
 pub const MAX_FRAME_BYTES: usize = 64 << 20;
 
@@ -129,6 +131,14 @@ impl Frame {
         FrameHeader { kind: self.kind, method: self.method, id: self.id, ttl: self.ttl }
     }
 
+    /// Returns the encoded frame in two parts, without copying the body.
+    pub(crate) fn into_chunks(self) -> [Bytes; 2] {
+        let mut header = Vec::with_capacity(4 + HEADER_BYTES);
+        self.header().encode(&mut header);
+        header[..4].copy_from_slice(&((self.size() - 4) as u32).to_le_bytes());
+        [header.into(), self.body]
+    }
+
     /// Appends the encoded frame to `out`.
     pub fn encode(&self, out: &mut Vec<u8>) {
         let start = out.len();
@@ -154,16 +164,32 @@ impl Decoder {
 
     /// Consumes received bytes and appends all completed frames to `frames`.
     ///
-    /// Each body is copied, so that a retained body does not keep the whole buffer in memory.
+    /// Each body is copied, so that a retained body does not keep the whole buffer in memory. A large frame that
+    /// is alone in the buffer takes over its allocation instead.
     pub(crate) fn feed(&mut self, bytes: &[u8], frames: &mut Vec<Frame>) -> Result<(), FrameError> {
         self.buffer.extend_from_slice(bytes);
         let mut rest = &self.buffer[..];
-        while let Some(frame) = decode_frame(&mut rest, self.max_frame_bytes)? {
-            frames.push(frame);
+        while let Some((header, body)) = decode_frame(&mut rest, self.max_frame_bytes)? {
+            if body.len() > LARGE_FRAME_THRESHOLD_BYTES && self.buffer.len() == 4 + HEADER_BYTES + body.len()
+            {
+                let mut whole = std::mem::take(&mut self.buffer);
+                whole.shrink_to_fit();
+                frames.push(header.with_body(Bytes::from(whole).slice(4 + HEADER_BYTES..)));
+                return Ok(());
+            }
+            frames.push(header.with_body(Bytes::copy_from_slice(body)));
         }
         let used = self.buffer.len() - rest.len();
         self.buffer.drain(..used);
         Ok(())
+    }
+
+    /// Allocates memory for the rest of the partial frame, so that it is not moved as it grows.
+    pub(crate) fn reserve_frame(&mut self) {
+        if let Some(length) = self.buffer.first_chunk().copied().map(u32::from_le_bytes) {
+            let size = 4 + self.max_frame_bytes.min(length as usize);
+            self.buffer.reserve_exact(size.saturating_sub(self.buffer.len()));
+        }
     }
 
     /// Returns the ID of the partial frame, if that part of its header has arrived.
@@ -177,7 +203,10 @@ impl Decoder {
     }
 }
 
-fn decode_frame(rest: &mut &[u8], max_frame_bytes: usize) -> Result<Option<Frame>, FrameError> {
+fn decode_frame<'a>(
+    rest: &mut &'a [u8],
+    max_frame_bytes: usize,
+) -> Result<Option<(FrameHeader, &'a [u8])>, FrameError> {
     let Some((length, after)) = rest.split_first_chunk::<4>() else { return Ok(None) };
     let length = u32::from_le_bytes(*length);
     if !(HEADER_BYTES..=max_frame_bytes).contains(&(length as usize)) {
@@ -192,7 +221,7 @@ fn decode_frame(rest: &mut &[u8], max_frame_bytes: usize) -> Result<Option<Frame
     let id = frame.get_u64_le();
     let ttl = frame.get_u32_le();
     *rest = after;
-    Ok(Some(Frame { kind, method, id, ttl, body: Bytes::copy_from_slice(frame) }))
+    Ok(Some((FrameHeader { kind, method, id, ttl }, frame)))
 }
 
 #[cfg(test)]
@@ -239,5 +268,22 @@ mod tests {
         frame(b"").encode(&mut bytes);
         bytes[4] = 77;
         assert_eq!(Decoder::new(100).feed(&bytes, &mut Vec::new()), Err(FrameError::Kind(77, 0)));
+    }
+
+    #[test]
+    fn large_body_is_copied_only_into_decoder() {
+        let sent = Frame { body: vec![7; 100_000].into(), ..frame(b"") };
+        let [header, body] = sent.clone().into_chunks();
+        assert_eq!(body.as_ptr(), sent.body.as_ptr());
+        let mut decoder = Decoder::new(MAX_FRAME_BYTES);
+        let mut frames = Vec::new();
+        decoder.feed(&header, &mut frames).expect("a header");
+        decoder.reserve_frame();
+        let address = decoder.buffer.as_ptr_range().end;
+        for piece in body.chunks(1_200) {
+            decoder.feed(piece, &mut frames).expect("a body");
+        }
+        assert!(frames == [sent] && decoder.is_empty());
+        assert_eq!(frames[0].body.as_ptr(), address);
     }
 }

@@ -32,6 +32,24 @@ struct Buffer {
     closed: bool,
 }
 
+impl Buffer {
+    /// Removes the last frame, which begins at `start`, and returns its body, which begins at `body_at`.
+    fn take_last_body(&mut self, start: usize, body_at: usize) -> Bytes {
+        // Memory limits count only the body, so it takes over the allocation only if that contains little else.
+        if start <= self.bytes.len() / 8 {
+            let earlier = self.bytes[..start].to_vec();
+            let mut bytes = mem::replace(&mut self.bytes, earlier);
+            bytes.shrink_to_fit();
+            return Bytes::from(bytes).slice(body_at..);
+        }
+        let body = Bytes::from(self.bytes.split_off(body_at));
+        self.bytes.truncate(start);
+        // Do not retain the memory of one large message for the lifetime of the connection.
+        self.bytes.shrink_to(4 * LARGE_FRAME_THRESHOLD_BYTES);
+        body
+    }
+}
+
 /// The memory pool that a send buffer shares with others.
 #[derive(Debug)]
 enum SharedPool {
@@ -111,11 +129,7 @@ impl SendBuffer {
         encode(&mut buffer.bytes);
         let length = buffer.bytes.len() - body_at;
         if length > LARGE_FRAME_THRESHOLD_BYTES {
-            let body = Bytes::from(buffer.bytes.split_off(body_at));
-            buffer.bytes.truncate(start);
-            // Do not retain the memory of one large message for the lifetime of the connection.
-            buffer.bytes.shrink_to(4 * LARGE_FRAME_THRESHOLD_BYTES);
-            return Ok(Some(header.with_body(body)));
+            return Ok(Some(header.with_body(buffer.take_last_body(start, body_at))));
         }
         let is_small = header.kind == Kind::Reply && length <= MAX_SMALL_REPLY_BYTES;
         let times = if is_small { 2 } else { 1 };
@@ -227,5 +241,17 @@ mod tests {
         assert_eq!(held(), 1);
         buffer.close();
         assert_eq!(held(), 0);
+    }
+
+    #[test]
+    fn large_body_is_copied_only_after_many_buffered_bytes() {
+        for (start, is_copied) in [(0, false), (100, false), (50_000, true)] {
+            let bytes = [vec![1_u8; start], vec![2; 20], vec![3; 100_000]].concat();
+            let address = bytes[start + 20..].as_ptr();
+            let mut buffer = Buffer { bytes, ..Buffer::default() };
+            let body = buffer.take_last_body(start, start + 20);
+            assert!(body == vec![3_u8; 100_000] && buffer.bytes == vec![1_u8; start]);
+            assert_eq!(body.as_ptr() != address, is_copied);
+        }
     }
 }

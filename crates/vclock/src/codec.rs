@@ -10,6 +10,7 @@
 //! seen-set  u32 actors | (u64 actor, u8 flags: 1 = retired, u64 base, u32 ranges, (u64 first, u64 last)*)*
 //! ```
 
+use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 
 use bytes::{Buf, BufMut, Bytes};
@@ -66,6 +67,12 @@ impl Context {
 }
 
 impl SeenSet {
+    /// Returns the encoded size of the seen-set in bytes. Takes time linear in the number of actors.
+    #[must_use]
+    pub fn encoded_len(&self) -> usize {
+        4 + 21 * self.len() + 16 * self.gap_count()
+    }
+
     /// Appends the encoded seen-set to `out`.
     pub fn encode(&self, out: &mut Vec<u8>) {
         encode_length(self.len(), out);
@@ -74,7 +81,7 @@ impl SeenSet {
             out.put_u8(if seen.is_retired { FLAG_RETIRED } else { 0 });
             out.put_u64_le(seen.base);
             encode_length(seen.ranges.len(), out);
-            for &(first, last) in &seen.ranges {
+            for (&first, &last) in &seen.ranges {
                 out.put_u64_le(first);
                 out.put_u64_le(last);
             }
@@ -103,7 +110,7 @@ impl SeenSet {
     }
 }
 
-fn get_ranges(input: &mut &[u8], base: u64) -> Result<Vec<(u64, u64)>, DecodeError> {
+fn get_ranges(input: &mut &[u8], base: u64) -> Result<BTreeMap<u64, u64>, DecodeError> {
     let mut ranges = Vec::new();
     let mut end = base;
     for _ in 0..get_len(input, 16)? {
@@ -116,7 +123,7 @@ fn get_ranges(input: &mut &[u8], base: u64) -> Result<Vec<(u64, u64)>, DecodeErr
         end = last;
         ranges.push((first, last));
     }
-    Ok(ranges)
+    Ok(ranges.into_iter().collect())
 }
 
 fn get_dots(input: &mut &[u8]) -> Result<ExtraDots, DecodeError> {

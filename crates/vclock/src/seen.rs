@@ -1,7 +1,6 @@
 //! Seen-sets, which record exactly the dots that a replica has observed.
 
 use alloc::collections::BTreeMap;
-use alloc::vec::Vec;
 
 use crate::{Actor, Context, Dot};
 
@@ -30,8 +29,9 @@ pub(crate) struct ActorRanges {
     /// The counter up to which a replica has seen all of one actor's writes, without gaps.
     pub(crate) base: u64,
     /// The inclusive ranges of an actor's seen write counters beyond its contiguous prefix (the base).
-    /// Sorted, disjoint, and not adjacent to each other or the base.
-    pub(crate) ranges: Vec<(u64, u64)>,
+    /// They map the first counter to the last, and are disjoint and not adjacent to each other or the base. A copy of
+    /// a partition adds its dots in random order, which would take quadratic time with a vector.
+    pub(crate) ranges: BTreeMap<u64, u64>,
     /// Whether the actor is retired. Its gaps then no longer keep a context from being included.
     pub(crate) is_retired: bool,
 }
@@ -75,19 +75,43 @@ impl SeenSet {
     pub fn retire(&mut self, actor: Actor) {
         let seen = self.actors.entry(actor).or_default();
         seen.is_retired = true;
-        if let [.., (_, last)] = seen.ranges[..]
+        if let Some((_, &last)) = seen.ranges.last_key_value()
             && seen.ranges.len() > MAX_RETIRED_GAPS
         {
             seen.base = last;
-            seen.ranges = Vec::new();
+            seen.ranges.clear();
         }
+    }
+
+    /// Adds the dots between each actor's lowest and highest one. The result is not exact, so it must not serve as a
+    /// replica's seen-set.
+    pub fn fill_gaps(&mut self) {
+        for seen in self.actors.values_mut() {
+            if let Some((&first, _)) = seen.ranges.first_key_value()
+                && let Some((_, &last)) = seen.ranges.last_key_value()
+            {
+                seen.insert(if seen.base > 0 { 1 } else { first }, last);
+            }
+        }
+    }
+
+    /// Returns `true` if any dot of `other` is [settled](Self::is_settled) in this set.
+    #[must_use]
+    pub fn is_any_settled(&self, other: &Self) -> bool {
+        other.actors.iter().any(|(actor, theirs)| {
+            let Some(ours) = self.actors.get(actor) else { return false };
+            let overlaps = |first: u64, last: u64| {
+                first <= last && (ours.is_retired || first <= ours.end_of_range_at(last))
+            };
+            overlaps(1, theirs.base) || theirs.ranges.iter().any(|(&first, &last)| overlaps(first, last))
+        })
     }
 
     /// Adds all dots and retired writers of `other` to this set of seen writes.
     pub fn join(&mut self, other: &Self) {
         for (&actor, seen) in &other.actors {
             self.insert_range(actor, 1, seen.base);
-            for &(first, last) in &seen.ranges {
+            for (&first, &last) in &seen.ranges {
                 self.insert_range(actor, first, last);
             }
             if seen.is_retired {
@@ -104,7 +128,7 @@ impl SeenSet {
             let has = |first: u64, last: u64| {
                 first > last || ours.is_some_and(|ours| ours.contains_range(first, last))
             };
-            let has_all = has(1, theirs.base) && theirs.ranges.iter().all(|&(first, last)| has(first, last));
+            let has_all = has(1, theirs.base) && theirs.ranges.iter().all(|(&first, &last)| has(first, last));
             has_all && (!theirs.is_retired || ours.is_some_and(|ours| ours.is_retired))
         })
     }
@@ -184,39 +208,36 @@ impl SeenSet {
 }
 
 impl ActorRanges {
+    /// Returns the end of the last range that starts at or before `counter`, or the base if there is none.
+    fn end_of_range_at(&self, counter: u64) -> u64 {
+        self.ranges.range(..=counter).next_back().map_or(self.base, |(_, &last)| last)
+    }
+
     fn contains(&self, counter: u64) -> bool {
-        let at = || self.ranges.partition_point(|&(_, last)| last < counter);
-        counter <= self.base || self.ranges.get(at()).is_some_and(|&(first, _)| first <= counter)
+        self.contains_range(counter, counter)
     }
 
-    /// Returns `true` if all counters in `first..=last` have been seen.
+    /// Returns `true` if all counters in `first..=last`, which is not empty, have been seen.
     fn contains_range(&self, first: u64, last: u64) -> bool {
-        let first = first.max(self.base.saturating_add(1));
-        let at = self.ranges.partition_point(|&(_, end)| end < first);
-        first > last || self.ranges.get(at).is_some_and(|range| range.0 <= first && last <= range.1)
+        last <= self.base || last <= self.end_of_range_at(first)
     }
 
-    fn insert(&mut self, first: u64, last: u64) -> bool {
-        let first = first.max(self.base.saturating_add(1));
-        if first > last {
+    fn insert(&mut self, mut first: u64, mut last: u64) -> bool {
+        if self.contains_range(first, last) {
             return false;
         }
-        if self.ranges.is_empty() && first - 1 == self.base {
-            // Fast path: almost all dots arrive in order.
+        // Absorb the ranges that overlap or are adjacent to the new one.
+        while let Some((&start, &end)) = self.ranges.range(..=last.saturating_add(1)).next_back()
+            && first <= end.saturating_add(1)
+        {
+            self.ranges.remove(&start);
+            first = first.min(start);
+            last = last.max(end);
+        }
+        if first <= self.base.saturating_add(1) {
             self.base = last;
-            return true;
-        }
-        // `from..to` are the ranges that overlap or are adjacent to the new one.
-        let from = self.ranges.partition_point(|&(_, end)| end.saturating_add(1) < first);
-        let to = self.ranges.partition_point(|&(start, _)| start <= last.saturating_add(1));
-        if to == from + 1 && self.ranges[from].0 <= first && last <= self.ranges[from].1 {
-            return false;
-        }
-        let start = self.ranges[from..to].first().map_or(first, |range| range.0.min(first));
-        let end = self.ranges[from..to].last().map_or(last, |range| range.1.max(last));
-        self.ranges.splice(from..to, [(start, end)]);
-        if self.ranges[0].0 == self.base.saturating_add(1) {
-            self.base = self.ranges.remove(0).1;
+        } else {
+            self.ranges.insert(first, last);
         }
         true
     }

@@ -23,8 +23,8 @@ pub use change::{
 };
 pub use coordination::{Claim, Coordination, CoordinationState, CoordinationVersion, Phase};
 pub use exchange::{
-    CompareRange, CompareRangeReply, ComparedKey, Leaves, LeavesReply, PartitionLeaves, PartitionSeenSet,
-    RetireActors, RetireActorsReply, Roots, RootsReply,
+    CatchingUp, CompareRange, CompareRangeReply, ComparedKey, Leaves, LeavesReply, PartitionLeaves,
+    PartitionSeenSet, RetireActors, RetireActorsReply, Roots, RootsReply,
 };
 pub use header::{
     DiskPressure, Durability, LogPosition, Priority, RangeDigest, ReplicaStatus, ReplyHeader, RequestHeader,
@@ -517,6 +517,7 @@ message_enum! {
         ScanIndex(ScanIndex) = 44,
         ScanIndexReply(ScanIndexReply) = 45,
         Probe(Probe) = 46,
+        CatchingUp(CatchingUp) = 47,
     }
 }
 
@@ -557,6 +558,7 @@ impl PeerMessage {
             | Self::NewLayout(_)
             | Self::LayoutDeltas(_)
             | Self::Paxos(_)
+            | Self::CatchingUp(_)
             | Self::GetProgress(_) => (Control, Request),
             Self::Progress(_) => (Control, Reply),
             Self::Read(request) => (Foreground, ReplicaRequest(&request.header)),

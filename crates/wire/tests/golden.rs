@@ -368,6 +368,7 @@ fn peer_messages() -> Vec<PeerMessage> {
         PeerMessage::Gossip(Gossip { message: gossip_message() }),
         PeerMessage::Hint(Hint { header: header(), key: key(), object: "o".into() }),
         PeerMessage::HintReply(HintReply { header: reply(ReplicaStatus::HintsFull) }),
+        PeerMessage::CatchingUp(gramme_wire::peer::CatchingUp { node: NodeId(7) }),
         PeerMessage::Roots(Roots {
             digest: 1,
             seen_set_partitions: vec![header().partition],
@@ -857,7 +858,7 @@ fn unknown_status_or_error_decodes_as_generic_failure() {
 proptest! {
     /// Arbitrary bytes are either rejected or decode to a message that survives a round trip.
     #[test]
-    fn arbitrary_bytes_are_rejected_or_round_trip(method in 0..46_u16, bytes in prop::collection::vec(any::<u8>(), 0..200)) {
+    fn arbitrary_bytes_are_rejected_or_round_trip(method in 0..48_u16, bytes in prop::collection::vec(any::<u8>(), 0..200)) {
         let body = Bytes::from([&[1], &bytes[..]].concat());
         if let Ok(message) = PeerMessage::decode(method, body.clone(), LATEST) {
             let mut reencoded = Vec::new();

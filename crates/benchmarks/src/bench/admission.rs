@@ -11,12 +11,14 @@ use gramme_testkit::TestCluster;
 use serde_json::Value;
 use xtask::run::markdown;
 
+use super::servers::start_dev;
+
 const NODES: usize = 3;
 /// The maximum number of requests in flight during the overload benchmark.
 const OVERLOAD_IN_FLIGHT: &str = "2048";
 
 pub(super) fn run(gramme: &Path) -> anyhow::Result<()> {
-    let dev = TestCluster::dev(gramme, NODES)?;
+    let dev = start_dev(gramme, TestCluster::builder(NODES))?;
     dev.wait_until_ready()?;
     let insert = ["--workload", "insert"];
     let closed = bench(gramme, &dev, &[&insert[..], &["--concurrency", "64", "--duration", "5s"]].concat())?;

@@ -17,6 +17,7 @@ use rustix::process::Signal;
 use xtask::run::markdown;
 
 use super::common::{BenchResult, RowSelection, median};
+use super::servers::start_dev;
 
 /// How long one load runs while the other is paused.
 const TIME_SLICE: Duration = Duration::from_millis(100);
@@ -35,7 +36,7 @@ pub(super) fn run(
     ensure!(rounds > 0, "--rounds must be at least 1");
     let rows = selection.rows()?;
     // Both clusters run throughout, because an idle cluster has almost no effect on the measured cluster.
-    let clusters = [TestCluster::dev(ours, 3)?, TestCluster::dev(theirs, 3)?];
+    let clusters = [start_dev(ours, TestCluster::builder(3))?, start_dev(theirs, TestCluster::builder(3))?];
     let mut table = markdown(["row", "metric", "Gramme", "other build", "ratio", "min", "max"]);
     let mut add = |row: &str, metric: &str, pairs: Vec<[f64; 2]>| {
         let column = |part: fn([f64; 2]) -> f64| pairs.iter().copied().map(part);

@@ -2,7 +2,7 @@
 //! keys.
 
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use anyhow::Context;
 use gramme_testkit::{TestCluster, wait_for};
@@ -11,7 +11,8 @@ use serde_json::Value;
 use xtask::run::markdown;
 
 use super::common::BenchResult;
-use super::common::cpu_time_ms;
+use super::common::{cpu_time_ms, wait_until_idle};
+use super::servers::start_dev;
 
 const ENGINES: [&str; 2] = ["sled", "fjall"];
 /// The maximum number of keys to read. These keys are spread across the whole store.
@@ -41,11 +42,10 @@ pub(super) fn run(gramme: &Path, keys: u64, only: Option<&str>) -> anyhow::Resul
 
 fn measure(gramme: &Path, engine: &str, keys: u64) -> anyhow::Result<Vec<String>> {
     let temporary = tempfile::tempdir()?;
-    let mut dev = TestCluster::builder(1)
-        .binary(gramme)
-        .directory(&temporary.path().join("cluster"))
-        .engine(engine)
-        .start_dev(&[])?;
+    let mut dev = start_dev(
+        gramme,
+        TestCluster::builder(1).directory(&temporary.path().join("cluster")).engine(engine),
+    )?;
     let load = |dev: &TestCluster, workload, keys: u64| {
         let all = ["--once", "--prefix", "stored", "--concurrency", "64", "--workload", workload, "--keys"];
         BenchResult::run(gramme, dev, &[&all[..], &[&keys.to_string()]].concat())
@@ -64,10 +64,8 @@ fn measure(gramme: &Path, engine: &str, keys: u64) -> anyhow::Result<Vec<String>
     wait_for("the node is ready", || http.get("/readyz").is_ok_and(|response| response.status == 200))?;
     let start = started_at.elapsed().as_millis();
     let start_cpu = cpu_time_ms(&http)?;
-    // Wait for the first scrub, so that its CPU time is not attributed to the gets.
-    while http.stat("scrubs_total")? == 0 {
-        std::thread::sleep(Duration::from_secs(1));
-    }
+    // The CPU time of the work after a start must not be attributed to the gets.
+    wait_until_idle(&[dev.node_pid(0)])?;
     drop_page_cache(&dev.node_dir(0))?;
     let cold = load(&dev, "get", keys.min(KEYS_TO_READ))?.cpu()?;
     let warm = load(&dev, "get", keys.min(KEYS_TO_READ))?.cpu()?;

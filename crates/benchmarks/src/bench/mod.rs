@@ -12,6 +12,7 @@ mod grpc;
 mod indexes;
 mod instructions;
 mod load;
+mod memory;
 mod mixed;
 mod movement;
 mod nodes;
@@ -28,7 +29,7 @@ use clap::{Args as ClapArgs, Subcommand};
 use xtask::run::build;
 
 use self::common::RowSelection;
-use self::servers::Comparison;
+use self::servers::{Comparison, MAX_WORKER_THREADS, WORKER_THREADS};
 
 #[derive(Debug, ClapArgs)]
 #[command(args_conflicts_with_subcommands = true)]
@@ -36,6 +37,10 @@ pub(crate) struct Args {
     /// Measure this `gramme` binary instead of building one
     #[arg(long, global = true, value_name = "PROGRAM")]
     binary: Option<PathBuf>,
+    /// Number of worker threads per node (default: one per core, as in production)
+    #[arg(long, global = true, value_name = "N")]
+    #[arg(value_parser = clap::value_parser!(u8).range(1..=i64::from(MAX_WORKER_THREADS)))]
+    worker_threads: Option<u8>,
     #[command(subcommand)]
     what: Option<BenchCommand>,
     #[command(flatten)]
@@ -91,6 +96,12 @@ enum BenchCommand {
         #[arg(long, default_value = "60")]
         rounds: NonZeroUsize,
     },
+    /// Measure the memory of a node after 200,000 keys of 1 kB were written, read and backed up
+    Memory {
+        /// Also measure this `gramme` binary
+        #[arg(long, value_name = "PROGRAM")]
+        against: Option<PathBuf>,
+    },
     /// Compare the cost of commands on collections of 10 and 10,000 members
     Collections {
         #[command(flatten)]
@@ -145,6 +156,9 @@ enum BenchCommand {
 }
 
 pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
+    if let Some(threads) = args.worker_threads {
+        WORKER_THREADS.get_or_init(|| threads);
+    }
     let gramme = || args.binary.clone().map_or_else(gramme, Ok);
     match &args.what {
         None => table::run(&gramme()?, &args.rows),
@@ -163,6 +177,7 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
         Some(BenchCommand::Mixed { comparison, keys, rounds }) => {
             mixed::run(&comparison.programs(&gramme()?), keys.get(), rounds.get())
         }
+        Some(BenchCommand::Memory { against }) => memory::run(&gramme()?, against.as_deref()),
         Some(BenchCommand::Collections { comparison, rounds }) => {
             collections::run(&comparison.programs(&gramme()?), rounds.get())
         }

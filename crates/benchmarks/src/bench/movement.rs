@@ -15,7 +15,7 @@ use gramme_testkit::{TestCluster, wait_for};
 use rustix::process::Signal;
 
 use super::collections::explain;
-use super::common::{loopback_bytes, wait_until_idle};
+use super::common::{disk_bytes_written, loopback_bytes, wait_until_idle};
 use super::dataset::{self, VALUE_BYTES, key};
 use super::load::{Completion, Connections, Request, quantiles};
 use super::servers::start_configured;
@@ -155,6 +155,8 @@ struct Step {
     /// The CPU time of all nodes until they were idle again, which includes compactions.
     cpu_seconds: f64,
     sent_bytes: u64,
+    /// The bytes that all nodes have written to disk until they were idle again.
+    disk_bytes: u64,
     /// The size of the objects that anti-entropy has sent.
     object_bytes: f64,
     /// The highest resident memory of any node.
@@ -174,10 +176,12 @@ impl Step {
         let connections = has_load.then(|| Connections::open(&addresses(cluster, FAILING), LOAD_CONNECTIONS));
         let connections = connections.transpose()?;
         let mut cpu_before = BTreeMap::new();
+        let mut disk_before = BTreeMap::new();
         let objects_before = object_bytes(cluster)?;
         for process in running(cluster) {
             reset_peak_rss(process)?;
             cpu_before.insert(process, cpu_time(process)?);
+            disk_before.insert(process, disk_bytes_written(process)?);
         }
         let sent_before = loopback_bytes()?;
         let started_at = Instant::now();
@@ -201,11 +205,20 @@ impl Step {
         let increase =
             |(process, bytes): (u32, f64)| bytes - objects_before.get(&process).copied().unwrap_or_default();
         let object_bytes = object_bytes(cluster)?.into_iter().map(increase).sum();
-        let mut step =
-            Self { seconds, cpu_seconds: 0.0, sent_bytes, object_bytes, peak_rss_bytes: 0, completions };
+        let mut step = Self {
+            seconds,
+            cpu_seconds: 0.0,
+            sent_bytes,
+            disk_bytes: 0,
+            object_bytes,
+            peak_rss_bytes: 0,
+            completions,
+        };
         for process in processes {
             let before = cpu_before.get(&process).copied().unwrap_or_default();
             step.cpu_seconds += cpu_time(process)?.saturating_sub(before).as_secs_f64();
+            let before = disk_before.get(&process).copied().unwrap_or_default();
+            step.disk_bytes += disk_bytes_written(process)?.saturating_sub(before);
             step.peak_rss_bytes = step.peak_rss_bytes.max(peak_rss_bytes(process)?);
         }
         data.check_replicas(cluster)?;
@@ -230,9 +243,11 @@ struct Report<'a> {
 
 impl<'a> Report<'a> {
     fn start(write_cpu_per_gigabyte: f64, baseline: &'a Step) -> Self {
-        let columns =
-            "CPU s/GB | relative to writing | objects / data | sent / data | p99 ms | failed | peak MB";
-        println!("| step | GB | seconds | MB/s | {columns} |\n|{}", "---|".repeat(11));
+        let columns = "CPU s/GB | relative to writing | objects / data | sent / data | written / data";
+        println!(
+            "| step | GB | seconds | MB/s | {columns} | p99 ms | failed | peak MB |\n|{}",
+            "---|".repeat(12)
+        );
         Self { write_cpu_per_gigabyte, baseline }
     }
 
@@ -246,11 +261,12 @@ impl<'a> Report<'a> {
         let load = step.completions.len() as f64 / baseline.completions.len() as f64;
         let cpu = (step.cpu_seconds - load * baseline.cpu_seconds).max(0.0) / size;
         let sent = (step.sent_bytes as f64 - load * baseline.sent_bytes as f64).max(0.0) / 1e9 / size;
+        let written = (step.disk_bytes as f64 - load * baseline.disk_bytes as f64).max(0.0) / 1e9 / size;
         let relative = cpu / self.write_cpu_per_gigabyte;
         let objects = step.object_bytes / 1e9 / size;
         let cost = match keys {
-            0 => "- | - | - | - | -".to_owned(),
-            _ => format!("{rate} | {cpu:.1} | {relative:.2} | {objects:.2} | {sent:.2}"),
+            0 => "- | - | - | - | - | -".to_owned(),
+            _ => format!("{rate} | {cpu:.1} | {relative:.2} | {objects:.2} | {sent:.2} | {written:.2}"),
         };
         let latency = match step.completions.is_empty() {
             true => "- | -".to_owned(),
@@ -267,7 +283,14 @@ impl<'a> Report<'a> {
 
 /// Returns the size of the objects that each running node has exchanged for anti-entropy, by process ID.
 fn object_bytes(cluster: &TestCluster) -> anyhow::Result<BTreeMap<u32, f64>> {
-    let bytes = |at: usize| cluster.http(at).metric("gramme_anti_entropy_transferred_bytes_total");
+    let bytes = |at: usize| {
+        // The build to compare against may lack this metric.
+        let caught_up = cluster.http(at).metric("gramme_catch_up_sent_bytes_total").unwrap_or_default();
+        cluster
+            .http(at)
+            .metric("gramme_anti_entropy_transferred_bytes_total")
+            .map(|exchanged| exchanged + caught_up)
+    };
     let running = (0..cluster.nodes()).filter(|at| !cluster.has_exited(*at));
     running.map(|at| Ok((cluster.node_pid(at), bytes(at)?))).collect()
 }

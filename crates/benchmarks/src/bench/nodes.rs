@@ -13,6 +13,7 @@ use rustix::process::Signal;
 use xtask::run::markdown;
 
 use super::common::cpu_time_ms;
+use super::servers::start_dev;
 
 /// The duration of the settling period and of the idle measurement.
 const IDLE_DURATION: Duration = Duration::from_secs(10);
@@ -24,7 +25,7 @@ pub(super) fn run(gramme: &Path, counts: &[usize]) -> anyhow::Result<()> {
         let directory = tempfile::tempdir()?;
         let cluster = directory.path().join("cluster");
         let started_at = Instant::now();
-        let mut dev = TestCluster::builder(count).binary(gramme).directory(&cluster).start_dev(&[])?;
+        let mut dev = start_dev(gramme, TestCluster::builder(count).directory(&cluster))?;
         let ready = started_at.elapsed();
         let keys = (0..count).map(|node| format!("/types/default/buckets/nodes/keys/{node}"));
         for (at, key) in keys.clone().enumerate() {
@@ -41,7 +42,7 @@ pub(super) fn run(gramme: &Path, counts: &[usize]) -> anyhow::Result<()> {
         dev.shutdown(Signal::KILL)?;
         drop(dev);
         let started_at = Instant::now();
-        let dev = TestCluster::builder(0).binary(gramme).directory(&cluster).start_dev(&[])?;
+        let dev = start_dev(gramme, TestCluster::builder(0).directory(&cluster))?;
         let restart_time = started_at.elapsed();
         for (at, key) in keys.enumerate() {
             let found = dev.http(count - 1 - at).get(&key)?;

@@ -3,19 +3,24 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::sync::OnceLock;
 
 use anyhow::Context;
 use clap::Args;
 use gramme_testkit::ports::free_port;
 use gramme_testkit::redis::RawClient;
-use gramme_testkit::{TestCluster, wait_for};
+use gramme_testkit::{Builder, TestCluster, wait_for};
 use xtask::run::{ChildGuard, succeeds, text};
 
 use super::load::Request;
 
 /// Waits until the connection's writes are on the disks of the primary and one replica, as with W = 2.
 const WAIT_FOR_TWO_DISKS: &str = "*4\r\n$7\r\nWAITAOF\r\n$1\r\n1\r\n$1\r\n1\r\n$1\r\n0\r\n";
-const MAX_WORKER_THREADS: usize = 8;
+/// The maximum of the setting `worker_threads`.
+pub(super) const MAX_WORKER_THREADS: u8 = 16;
+
+/// The value of `--worker-threads`, which applies to every node that this process starts.
+pub(super) static WORKER_THREADS: OnceLock<u8> = OnceLock::new();
 
 /// Command-line options that select the servers to measure beside this build.
 #[derive(Debug, Args)]
@@ -77,7 +82,7 @@ impl Program<'_> {
         let processes = match self.kind {
             Kind::Gramme => {
                 let dev = match self.max_memory_mib {
-                    None => TestCluster::dev(self.path, nodes)?,
+                    None => start_dev(self.path, TestCluster::builder(nodes))?,
                     Some(_) => start_configured(self.path, nodes, self.max_memory_mib)?,
                 };
                 dev.wait_until_ready()?;
@@ -99,13 +104,33 @@ impl Program<'_> {
     }
 }
 
-/// Starts nodes that divide the cores among them, as in `gramme dev`, which does not take settings.
+/// Returns the number of worker threads per node. The default is that of production, one per core.
+///
+/// The number is always passed to the nodes, because `gramme dev` and the test harness have other defaults.
+fn worker_threads() -> anyhow::Result<usize> {
+    Ok(match WORKER_THREADS.get() {
+        Some(threads) => usize::from(*threads),
+        None => std::thread::available_parallelism()?.get().min(usize::from(MAX_WORKER_THREADS)),
+    })
+}
+
+/// Starts `gramme dev`.
+pub(super) fn start_dev(gramme: &Path, builder: Builder) -> anyhow::Result<TestCluster> {
+    let threads = worker_threads()?.to_string();
+    // The variable applies to the nodes that the harness restarts.
+    builder
+        .binary(gramme)
+        .variable("GRAMME_WORKER_THREADS", &threads)
+        .start_dev(&["--worker-threads", &threads])
+}
+
+/// Starts nodes without `gramme dev`, which does not take settings.
 pub(super) fn start_configured(
     gramme: &Path,
     nodes: usize,
     max_memory_mib: Option<usize>,
 ) -> anyhow::Result<TestCluster> {
-    let threads = (std::thread::available_parallelism()?.get() / nodes).clamp(1, MAX_WORKER_THREADS);
+    let threads = worker_threads()?;
     let builder = TestCluster::builder(nodes).binary(gramme).plaintext().setting("worker_threads", threads);
     match max_memory_mib {
         Some(mib) => builder.setting("max_memory_mib", mib).start(),

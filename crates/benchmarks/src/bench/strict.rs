@@ -15,6 +15,7 @@ use xtask::run::{markdown, output, text};
 use super::common::{Sample, median, ratio, take_turns};
 use super::etcd::Etcd;
 use super::grpc::EtcdClient;
+use super::servers::start_dev;
 
 const NODES: usize = 3;
 const CLIENTS: usize = 48;
@@ -59,7 +60,7 @@ pub(super) fn run(gramme: &Path, etcd: &Path) -> anyhow::Result<()> {
         output(text(etcd)?, &["--version"]).context("install etcd, or pass its path with --etcd")?;
     println!("{}\n", version.lines().next().unwrap_or_default());
     let mut etcd = Etcd::start(etcd, NODES)?;
-    let mut dev = TestCluster::dev(gramme, NODES)?;
+    let mut dev = start_dev(gramme, TestCluster::builder(NODES))?;
     dev.wait_until_ready()?;
     set_strict_keys(&dev.http(0), "strict:*")?;
     let mut table =

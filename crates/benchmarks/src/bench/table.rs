@@ -8,6 +8,7 @@ use gramme_testkit::TestCluster;
 use xtask::run::markdown;
 
 use super::common::{BenchResult, RowSelection};
+use super::servers::start_dev;
 
 /// The benchmark parameters for one row of the throughput table, in column order.
 pub(super) struct Row {
@@ -19,7 +20,7 @@ pub(super) struct Row {
 }
 
 pub(super) fn run(gramme: &Path, selection: &RowSelection) -> anyhow::Result<()> {
-    let dev = TestCluster::dev(gramme, 3)?;
+    let dev = start_dev(gramme, TestCluster::builder(3))?;
     let mut table = markdown([
         "interface",
         "operation",

@@ -2,12 +2,13 @@
 //!
 //! The store already has a log and a memtable, and must keep working on a full or damaged disk. The library's own tree
 //! cannot pace a compaction, limit its space, or replace a single table. This engine therefore uses the library only to
-//! write and read tables (`table.rs`), and arranges them itself (`tree.rs`).
+//! write and read tables (`table.rs`, `read.rs`), and arranges them itself (`tree.rs`).
 //!
 //! A write adds a run. Compactions merge runs (`schedule.rs`), one table at a time. Every change first writes and syncs its
 //! new tables, then replaces the table list (`list.rs`), and then deletes the tables that are no longer listed.
 
 mod list;
+mod read;
 mod repair;
 mod schedule;
 mod table;
@@ -37,6 +38,8 @@ use crate::{Engine, EngineError, EngineOp, EngineSizes, Fault, ScanRange, Superv
 
 /// The size of the rows after which a step of a merge ends although its table is not full, in tables.
 const MAX_STEP_TABLES: u64 = 16;
+/// The number of rows after which a step ends. Building a filter takes eight bytes of memory for each.
+const MAX_STEP_ROWS: usize = 1 << 20;
 
 pub(crate) struct FjallEngine {
     directory: PathBuf,
@@ -148,9 +151,10 @@ impl FjallEngine {
                 Err(error) => self.schedule.lock().on_read_error(run, fault(error), Instant::now()),
             })
         };
-        for row in tree.rows(merge.runs.clone(), &merge.keys, read) {
+        for (count, row) in tree.rows(merge.runs.clone(), &merge.keys, read).enumerate() {
             let row = row?;
             let is_full = writer.bytes() >= merge.table_bytes
+                || count >= MAX_STEP_ROWS
                 || read_bytes.get() >= MAX_STEP_TABLES * self.sizes.table_bytes;
             if is_full && row.key.user_key > merged.start {
                 merged.end = row.key.user_key;
@@ -225,6 +229,11 @@ impl Engine for FjallEngine {
         catch_panic("read", || Ok(self.tree().get(.., key)?.as_ref().and_then(value_of)))
     }
 
+    fn may_contain(&self, key: &[u8]) -> bool {
+        // Dropping a clone of the tree could delete files.
+        self.tree.read().candidates(.., key).next().is_some()
+    }
+
     fn verifies_checksums(&self) -> bool {
         true
     }
@@ -261,7 +270,8 @@ impl Engine for FjallEngine {
         catch_panic("scan", || {
             let tree = self.tree();
             let mut keys = Slice::from(range.from)..range.to.map_or_else(|| tree.keys().end, Slice::from);
-            let mut rows = tree.rows(.., &keys, |_, table, keys: Keys| table.range(keys));
+            let mut rows =
+                tree.rows(.., &keys, |_, table, keys: Keys| tree.reader(table, range.is_cached).range(keys));
             let mut visited = 0;
             let mut deleted = 0;
             while let Some(row) = range.next(&mut rows).transpose()? {

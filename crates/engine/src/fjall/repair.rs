@@ -197,7 +197,7 @@ fn salvage(
 ) -> lsm_tree::Result<Option<Table>> {
     let path = table::path(engine, listed.id);
     let opener = TableOpener::new(engine, 1 << 20);
-    let table = unless_corrupt(opener.open(listed))?;
+    let table = unless_corrupt(opener.open_for_scan(listed))?;
     let scan = |compression| Scanner::new(&path, usize::MAX, compression, 0);
     let compression = match &table {
         Some(table) => table.metadata.data_block_compression,

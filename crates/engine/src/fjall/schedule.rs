@@ -5,7 +5,7 @@
 //!
 //! - A *tier*, which is a sequence of runs of similar size, has grown to [`RUNS_PER_TIER`]. A row is thus written once per
 //!   tier, and a read consults O(log n) runs. Tiers are formed as in Lucene's `LogMergePolicy`.
-//! - A third of the tree is garbage. The newest runs that hold half of it are then merged.
+//! - The garbage exceeds [`MAX_GARBAGE_PERCENT`]. The newest runs that hold half of it are then merged.
 //! - A scan has found mostly tombstones. A *purge* then merges all runs, but only for the keys of that scan.
 //!
 //! Merges take turns after each table, so that a large one does not hold up the small ones that writes depend on. One that
@@ -20,6 +20,7 @@ use super::tree::{Garbage, Keys, Run, RunId, Tree, intersection};
 use crate::{EngineSizes, Fault, MAX_COMPACTION_FILES};
 
 const RUNS_PER_TIER: usize = 8;
+const MAX_GARBAGE_PERCENT: u64 = 28;
 /// The factor by which the newest run of a tier may be smaller than the largest.
 const TIER_SPREAD: u64 = 4;
 /// The number of runs in a merge of a part of a tier.
@@ -129,7 +130,7 @@ impl Schedule {
     /// Starts a merge if the `garbage`, which has one entry for each run, justifies it.
     pub(super) fn on_sampled(&mut self, tree: &Tree, garbage: &[Garbage]) {
         let total: u64 = garbage.iter().map(|run| run.replaced_bytes + run.tombstone_bytes).sum();
-        if total <= self.min_garbage().max(tree.bytes() / 3) {
+        if total <= self.min_garbage().max(tree.bytes() / 100 * MAX_GARBAGE_PERCENT) {
             return;
         }
         let mut freed = 0;

@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use bytes::Buf;
 use gramme_log::raw::{free_gradually, private_options};
 use lsm_tree::table::block::decoder::ParsedItem;
+use lsm_tree::table::filter::BloomConstructionPolicy;
 use lsm_tree::table::{Block, BlockHandle, DataBlock, IndexBlock, Writer};
 use lsm_tree::{BoxedIterator, Cache, Checksum, CompressionType, DescriptorTable, InternalValue, Table};
 use xxhash_rust::xxh3::xxh3_128;
@@ -22,6 +23,8 @@ use crate::Supervisor;
 
 /// The size of the rows after which a block ends.
 pub(super) const BLOCK_BYTES: u64 = 4 << 10;
+/// The size of a table's Bloom filter, which stays in memory. It has 0.3 % false positives, and a read consults one per run.
+const FILTER_BITS_PER_KEY: f32 = 12.0;
 /// The size below which a value barely shrinks if it is compressed alone.
 const MIN_COMPRESSIBLE_BYTES: usize = 128;
 /// The size of the rows between two measurements of a new table, and between two pauses.
@@ -84,7 +87,7 @@ pub(super) struct TableOpener {
     engine: PathBuf,
     blocks: Arc<Cache>,
     no_blocks: Arc<Cache>,
-    files: Arc<DescriptorTable>,
+    pub(super) files: Arc<DescriptorTable>,
 }
 
 impl TableOpener {
@@ -101,9 +104,14 @@ impl TableOpener {
         self.open_with(table, &self.blocks, Some(Arc::clone(&self.files)))
     }
 
+    /// Opens a table without reading its filter.
+    pub(super) fn open_for_scan(&self, table: ListedTable) -> lsm_tree::Result<Table> {
+        self.open_with(table, &self.no_blocks, None)
+    }
+
     /// Reads rows without displacing the blocks that clients use, and with a descriptor that has its own readahead.
     pub(super) fn read_uncached(&self, table: &Table, keys: Keys) -> BoxedIterator<'static> {
-        match self.open_with(listed(table), &self.no_blocks, None) {
+        match self.open_for_scan(listed(table)) {
             Ok(table) => Box::new(table.range(keys)),
             Err(error) => Box::new(std::iter::once(Err(error))),
         }
@@ -117,6 +125,8 @@ impl TableOpener {
     ) -> lsm_tree::Result<Table> {
         let path = path(&self.engine, id);
         check_trailer(&path)?;
+        // A table with its own descriptor is only scanned.
+        let keeps_filter = files.is_some();
         let table = Table::recover(
             path,
             Checksum::from_raw(checksum),
@@ -124,7 +134,7 @@ impl TableOpener {
             0,
             Arc::clone(blocks),
             files,
-            false,
+            keeps_filter,
             false,
         )?;
         if table.id() != id {
@@ -223,9 +233,9 @@ impl TableWriter {
         let writer = Writer::new(path.clone(), id, 0)?
             .use_data_block_size(BLOCK_BYTES as u32)
             .use_data_block_compression(compression)
-            // A whole index or filter would make every miss of the cache expensive.
-            .use_partitioned_index()
-            .use_partitioned_filter();
+            .use_bloom_policy(BloomConstructionPolicy::BitsPerKey(FILTER_BITS_PER_KEY))
+            // A whole index would make every miss of the cache expensive.
+            .use_partitioned_index();
         let unfinished = Unfinished(Some(path.clone()));
         Ok(Self {
             writer,

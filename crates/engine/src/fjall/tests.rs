@@ -143,8 +143,12 @@ fn interleaved_and_interrupted_work_matches_model() {
                 }
                 _ => drop(fixture.step(u64::MAX)),
             }
-            let mut rows =
-                fixture.scan(ScanRange { from: &from, to: Some(&to), is_reversed: round % 2 == 0 });
+            let mut rows = fixture.scan(ScanRange {
+                is_cached: false,
+                from: &from,
+                to: Some(&to),
+                is_reversed: round % 2 == 0,
+            });
             rows.retain(|(_, value)| value.is_some());
             if round % 2 == 0 {
                 rows.reverse();
@@ -159,20 +163,50 @@ fn interleaved_and_interrupted_work_matches_model() {
 
 #[test]
 fn writes_and_space_are_amplified_little() {
-    let writes = gramme_base::test_size!(quick: 16, full: 200);
+    let writes = match std::env::var("CHECKPOINTS") {
+        Ok(count) => count.parse().expect("a number"),
+        Err(_) => gramme_base::test_size!(quick: 16, full: 200),
+    };
     let live = writes * WRITE_BYTES;
     let mut fixture = Fixture::new(SIZES);
     fixture.load(0..writes);
     let inserted = fixture.written.values().sum::<u64>();
     assert!(inserted < 4 * live, "{inserted} bytes were written for {live}");
     let mut rng = ChaCha8Rng::seed_from_u64(1);
+    let mut largest = 0;
     for _ in 0..writes {
         fixture.apply((0..ROWS_PER_WRITE).map(|_| put(rng.random_range(0..writes * ROWS_PER_WRITE))));
         fixture.settle();
-        assert!(fixture.usage().bytes < live * 165 / 100, "{:?} for {live}", fixture.usage());
+        largest = largest.max(fixture.usage().bytes);
     }
     let overwritten = fixture.written.values().sum::<u64>() - inserted;
     assert!(overwritten < 6 * live, "{overwritten} bytes were written for {live}");
+    let [inserted, overwritten, largest] =
+        [inserted, overwritten, largest].map(|bytes| bytes as f64 / live as f64);
+    eprintln!(
+        "written per byte: {inserted:.2} for inserts, {overwritten:.2} for overwrites; stored per byte: {largest:.2}"
+    );
+    assert!(largest <= 1.6);
+}
+
+#[test]
+fn rows_are_cached_only_on_request() {
+    let fixture = Fixture::new(EngineSizes { table_bytes: 8 << 20, ..SIZES });
+    // The index of this table has several partitions.
+    fixture.apply((0..1_000).map(put));
+    let cached = || fixture.engine.tree().tables().next().expect("a table").cache.size();
+    let all = ScanRange { from: &[], to: None, is_reversed: false, is_cached: false };
+    let rows = fixture.scan(all);
+    assert_eq!(rows.len(), 1_000);
+    for window in rows.windows(3) {
+        assert_eq!(fixture.engine.get(&window[0].0).expect("a read"), window[0].1);
+        let between =
+            ScanRange { from: &successor(&window[0].0), to: Some(&window[2].0), is_reversed: true, ..all };
+        assert_eq!(fixture.scan(between), window[1..2]);
+    }
+    assert!(cached() < 20 * ROW_BYTES);
+    assert_eq!(fixture.scan(ScanRange { is_cached: true, ..all }), rows);
+    assert!(cached() > 500 * ROW_BYTES);
 }
 
 #[test]
@@ -324,7 +358,7 @@ fn tombstones_that_scan_has_met_are_gone_after_restart() {
             .apply((0..2_000).filter(|number| number % 20 > 0).map(|number| EngineOp::Remove(key(number))));
         fixture.settle();
         let written = fixture.written.len();
-        let range = ScanRange { from: b"index", to: Some(b"indey"), is_reversed };
+        let range = ScanRange { is_cached: false, from: b"index", to: Some(b"indey"), is_reversed };
         assert_eq!(fixture.scan(range).len(), 2_000);
         fixture.settle();
         fixture.reopen();
@@ -391,7 +425,29 @@ fn missing_table_loses_only_keys_of_its_spans() {
     assert_eq!(repair.copy_intact_rows().expect("a copy"), lost);
     repair.commit().expect("a new list");
     fixture.reopen();
-    assert_eq!(fixture.scan(ScanRange { from: &[], to: None, is_reversed: false }).len(), 2);
+    assert_eq!(
+        fixture.scan(ScanRange { is_cached: false, from: &[], to: None, is_reversed: false }).len(),
+        2
+    );
+}
+
+#[test]
+fn repair_keeps_blocks_after_gap_although_filter_is_corrupt() {
+    let mut fixture = Fixture::new(SIZES);
+    fixture.apply((0..ROWS_PER_WRITE).map(put));
+    let filter = fixture.engine.tree().tables().find_map(|table| table.regions.filter).expect("a filter");
+    let path = table::path(fixture.directory.path(), 0);
+    let mut bytes = fs::read(&path).expect("a table");
+    for at in [ROW_BYTES, filter.offset().0 + u64::from(filter.size()) - 1] {
+        bytes[at as usize] ^= 1;
+    }
+    fs::write(&path, bytes).expect("a table");
+    let mut repair = TableRepair::find(fixture.directory.path(), &[]).expect("an intact list");
+    repair.copy_intact_rows().expect("a copy");
+    repair.commit().expect("a new list");
+    fixture.reopen();
+    let rows = fixture.scan(ScanRange { is_cached: false, from: &[], to: None, is_reversed: false });
+    assert!(rows.len() as u64 >= ROWS_PER_WRITE - 2 * table::BLOCK_BYTES / ROW_BYTES);
 }
 
 #[test]

@@ -10,13 +10,15 @@
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Range, RangeBounds, RangeInclusive};
+use std::sync::Arc;
 
 use lsm_tree::merge::Merger;
 use lsm_tree::mvcc_stream::MvccStream;
 use lsm_tree::table::filter::standard_bloom::Builder as BloomFilter;
-use lsm_tree::{InternalValue, SeqNo, Slice, Table};
+use lsm_tree::{DescriptorTable, InternalValue, Slice, Table};
 
 use super::list::TableList;
+use super::read::{TableReader, may_contain};
 use super::table::{self, TableOpener, file_bytes};
 
 /// The number of rows from which the garbage is estimated. The standard error is at most 3 % of the tree.
@@ -103,8 +105,9 @@ impl Run {
     }
 }
 
-#[derive(Clone, Default)]
+#[derive(Clone)]
 pub(super) struct Tree {
+    files: Arc<DescriptorTable>,
     /// No run is empty.
     runs: BTreeMap<RunId, Run>,
     next_run: RunId,
@@ -112,7 +115,7 @@ pub(super) struct Tree {
 
 impl Tree {
     pub(super) fn open(list: &TableList, opener: &TableOpener) -> lsm_tree::Result<Self> {
-        let mut tree = Self::default();
+        let mut tree = Self { files: Arc::clone(&opener.files), runs: BTreeMap::new(), next_run: 0 };
         let mut tables = BTreeMap::new();
         for run in &list.runs {
             let mut spans = Vec::new();
@@ -170,15 +173,30 @@ impl Tree {
         Slice::new(&[])..end.cloned().unwrap_or_else(|| Slice::new(&[]))
     }
 
+    /// Returns the tables of some of the runs that may have a row for `key`, the newest first. Does not read from the disk.
+    pub(super) fn candidates(
+        &self,
+        runs: impl RangeBounds<RunId>,
+        key: &[u8],
+    ) -> impl Iterator<Item = &Table> {
+        let hash = BloomFilter::get_hash(key);
+        self.runs(runs)
+            .rev()
+            .filter_map(move |(_, run)| run.table_for(key).filter(|table| may_contain(table, hash)))
+    }
+
+    pub(super) fn reader<'a>(&'a self, table: &'a Table, caches_rows: bool) -> TableReader<'a> {
+        TableReader { table, files: &self.files, caches_rows }
+    }
+
     /// Returns the newest value or tombstone that some of the runs have for `key`.
     pub(super) fn get(
         &self,
         runs: impl RangeBounds<RunId>,
         key: &[u8],
     ) -> lsm_tree::Result<Option<InternalValue>> {
-        let hash = BloomFilter::get_hash(key);
-        for table in self.runs(runs).rev().filter_map(|(_, run)| run.table_for(key)) {
-            if let Some(row) = table.get(key, SeqNo::MAX, hash)? {
+        for table in self.candidates(runs, key) {
+            if let Some(row) = self.reader(table, false).get(key)? {
                 return Ok(Some(row));
             }
         }

@@ -8,6 +8,9 @@
 //!   meanwhile, which no precondition can exclude.
 //!
 //! The operator can waive the first two if nodes are unreachable.
+//!
+//! That put reads the owners itself, so a key that is probably missing is not read before it. Keys are expected to be like the
+//! previous one, so that a repeated restore does not send every value in vain.
 
 use std::collections::BTreeMap;
 
@@ -20,7 +23,7 @@ use gramme_object::{
     Command, ConflictResolution, ETag, Expiry, Key, MutationError, Object, TimeBounds, VisibleObject,
     VisibleSibling, WriteOp,
 };
-use gramme_quorum::{GetError, GetOptions, PutError, PutOptions, Quorum};
+use gramme_quorum::{GetError, GetOptions, PutError, PutOptions, Quorum, RetryClass};
 use gramme_runtime::driver::Handle;
 use gramme_runtime::requests::{RequestError, read, write};
 use hyper::http::StatusCode;
@@ -51,7 +54,7 @@ pub(super) async fn restore(
     if options.delivered_at_ms.is_some() {
         check_members(handle).await?;
     }
-    let mut results = Vec::new();
+    let mut results: Vec<(Key, Result<Outcome, HttpError>)> = Vec::new();
     let mut tasks = JoinSet::new();
     let mut buckets = BTreeMap::new();
     for Row { key, object, .. } in rows {
@@ -61,10 +64,14 @@ pub(super) async fn restore(
             results.push(finished.map_err(|_| SHUTTING_DOWN)?);
         }
         let resolution = conflict_resolution(handle, &key, &mut buckets).await;
+        let expects_missing =
+            matches!(results.last(), None | Some((_, Ok(Outcome::Restored | Outcome::Expired))));
         let handle = handle.clone();
         let options = options.clone();
         tasks.spawn(async move {
-            let result = async { restore_key(&handle, &key, &object, resolution?, &options).await }.await;
+            let result =
+                async { restore_key(&handle, &key, &object, resolution?, expects_missing, &options).await }
+                    .await;
             (key, result)
         });
     }
@@ -115,6 +122,7 @@ async fn restore_key(
     key: &Key,
     row: &Bytes,
     resolution: ConflictResolution,
+    expects_missing: bool,
     options: &Options,
 ) -> Result<Outcome, HttpError> {
     let now_ms = handle.shared.clock.unix_time().as_millis() as u64;
@@ -128,6 +136,21 @@ async fn restore_key(
         Some(_) => GetOptions { r: Quorum::All, pr: Quorum::All, ..options.read.clone() },
         None => options.read.clone(),
     };
+    let backdate_to_ms = options.delivered_at_ms.unwrap_or(now_ms);
+    if expects_missing
+        && !options.is_dry_run
+        && let [value] = saved.as_slice()
+    {
+        let mut put = put(key.clone(), value, &read_options);
+        put.options.backdate_to_ms = Some(backdate_to_ms);
+        put.precondition.if_none_match = Some(vec![ETag::Any]);
+        match write(handle, put).await {
+            Ok(_) => return Ok(Outcome::Restored),
+            // Nothing was changed. The key may have a value, in which case even a full disk is no reason to fail.
+            Err(RequestError::Put(error)) if !matches!(error.retry_class(), RetryClass::Indeterminate) => {}
+            Err(error) => return Err(error.into()),
+        }
+    }
     let found = read(handle, ClientGet::new(key.clone(), read_options.clone())).await?;
     let has_siblings = resolution == ConflictResolution::Siblings;
     let (outcome, values) = plan(&saved, &distinct_values(&found.object), has_siblings, options.existing);
@@ -136,12 +159,8 @@ async fn restore_key(
     }
     let mut has_written = false;
     for value in &values {
-        let mut put = ClientPut {
-            read_options: read_options.clone(),
-            ..put(key.clone(), value, options.read.timeout_ms)
-        };
-        put.options.backdate_to_ms =
-            (outcome == Outcome::Restored).then(|| options.delivered_at_ms.unwrap_or(now_ms));
+        let mut put = put(key.clone(), value, &read_options);
+        put.options.backdate_to_ms = (outcome == Outcome::Restored).then_some(backdate_to_ms);
         match outcome {
             // Further values become siblings of the first one.
             _ if has_written => {}
@@ -212,13 +231,14 @@ fn is_same(one: &VisibleSibling<'_>, other: &VisibleSibling<'_>) -> bool {
 }
 
 /// Returns a put of `value` without a context. A strict key receives a new fencing token.
-fn put(key: Key, value: &VisibleSibling<'_>, timeout_ms: u32) -> ClientPut {
+fn put(key: Key, value: &VisibleSibling<'_>, read_options: &GetOptions) -> ClientPut {
     let expiry = value.expires_at_ms.map_or(Expiry::Never, Expiry::At);
-    let options = PutOptions { timeout_ms, ..PutOptions::default() };
+    let options = PutOptions { timeout_ms: read_options.timeout_ms, ..PutOptions::default() };
     let change = match value.content.cloned() {
         Some(crdt) if crdt.is_crdt() => WriteOp::Commands(Command::replace(crdt.value(), expiry)),
         content => content.map_or(WriteOp::Delete, WriteOp::Put),
     };
+    let read_options = read_options.clone();
     // With an explicit expiry, the commands may write a collection that merges have grown beyond its limit.
-    ClientPut { change, expiry, options, is_restore: true, ..ClientPut::new(key, None) }
+    ClientPut { change, expiry, options, read_options, is_restore: true, ..ClientPut::new(key, None) }
 }

@@ -184,6 +184,42 @@ fn replicas_converge_after_network_partition() -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Checks that both sides of a network partition send the keys that the other has missed, if there are no fallbacks.
+#[test]
+fn both_sides_catch_up_after_network_partition() -> anyhow::Result<()> {
+    supervise!();
+    // On each side, some shard must coordinate enough writes for a delivery, however the keys are distributed.
+    const KEYS: usize = 200;
+    let cluster = TestCluster::builder(REPLICAS).setting("worker_threads", 2).proxy().start()?;
+    let nodes: Vec<HttpClient> = (0..REPLICAS).map(|at| cluster.http(at)).collect();
+    let (majority, minority) = nodes.split_at(2);
+    cluster.separate(&[2], PathFaults { is_blocked: true, ..PathFaults::default() });
+    for node in majority {
+        wait_until_peers_down(node, 1)?;
+    }
+    wait_until_peers_down(&minority[0], 2)?;
+    write_all(majority, "majority", KEYS)?;
+    for key in 0..KEYS {
+        minority[0].put(&format!("{}?w=1&dw=1", path("minority", key)), &[], b"v")?.assert_status(204)?;
+    }
+    // Writes that are still in flight would arrive by themselves.
+    for side in [majority, minority] {
+        wait_for("each side records missed keys", || has_positive_stat(side, "catch_up_memory_bytes"))?;
+    }
+    cluster.proxy().heal();
+    wait_until_converged(&nodes, REPLICAS * 2 * KEYS)?;
+    for side in [majority, minority] {
+        wait_for("each side delivers missed keys", || {
+            has_positive_stat(side, "catch_up_keys_delivered_total")
+        })?;
+    }
+    Ok(())
+}
+
+fn has_positive_stat(nodes: &[HttpClient], name: &str) -> bool {
+    nodes.iter().any(|node| node.stat(name).is_ok_and(|value| value > 0))
+}
+
 fn path(bucket: &str, key: usize) -> String {
     format!("/buckets/{bucket}/keys/{key}")
 }

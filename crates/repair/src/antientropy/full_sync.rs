@@ -31,6 +31,7 @@ use gramme_wire::peer::{PartitionBallots, PartitionSeenSet, RootsReply};
 /// record of seen writes.
 #[derive(Debug)]
 pub(super) struct FullSync {
+    peer: NodeId,
     started_at: Instant,
     /// The time before which every write had reached an owner when the sync started, as Unix time in
     /// milliseconds.
@@ -38,8 +39,6 @@ pub(super) struct FullSync {
     /// The ID of the local disk when this full sync of a partition started. If it changes, the data merged so
     /// far is lost.
     local_disk_id: u64,
-    /// The number of new dots that the partition had logged when this full sync started.
-    dot_log_start: usize,
     /// The peer's seen-set when the full sync started, or `None` until it arrives.
     seen: Option<PartitionSeenSet>,
     /// Whether the peer's replica of the partition being synced counts toward quorums.
@@ -65,13 +64,17 @@ pub(super) struct CompletedSync {
 impl FullSync {
     /// Starts a full sync, which merges all of a peer's data for `partition` into this node. Returns `None`
     /// if this node does not own it.
-    pub(super) fn start(local: &mut ShardContext<'_>, partition: PartitionId) -> Option<(PartitionId, Self)> {
-        let dot_log_start = local.store.watch(partition)?;
+    pub(super) fn start(
+        local: &mut ShardContext<'_>,
+        peer: NodeId,
+        partition: PartitionId,
+    ) -> Option<(PartitionId, Self)> {
+        local.store.watch(partition, peer)?;
         let sync = Self {
+            peer,
             started_at: local.cx.now.monotonic,
             stable_before_ms: local.cluster.stable_before(local.cx.local_id(), partition),
             local_disk_id: local.store.actor_epoch(partition).1,
-            dot_log_start,
             seen: None,
             is_eligible: true,
             fenced: LayoutId::default(),
@@ -94,6 +97,10 @@ impl FullSync {
         }
     }
 
+    pub(super) const fn peer(&self) -> NodeId {
+        self.peer
+    }
+
     pub(super) const fn fail(&mut self) {
         self.has_failed = true;
     }
@@ -109,20 +116,11 @@ impl FullSync {
     pub(super) fn finish(
         self,
         local: &mut ShardContext<'_>,
-        peer: NodeId,
         partition: PartitionId,
         previous_seen_sets: &mut BTreeMap<PartitionId, PartitionSeenSet>,
     ) -> Option<CompletedSync> {
-        let Self {
-            started_at,
-            stable_before_ms,
-            local_disk_id,
-            dot_log_start,
-            seen,
-            is_eligible,
-            fenced,
-            has_failed,
-        } = self;
+        let Self { peer, started_at, stable_before_ms, local_disk_id, seen, is_eligible, fenced, has_failed } =
+            self;
         let seen = seen.filter(|_| !has_failed)?;
         let before = previous_seen_sets.remove(&partition).filter(|before| before.disk_id == seen.disk_id);
         if !local.store.owns(partition) || local.store.actor_epoch(partition).1 != local_disk_id {
@@ -138,7 +136,7 @@ impl FullSync {
         if cluster.map.layout().is_any_owner(partition, peer) && !planted!(StrictSyncKeepsFloor) {
             let is_higher = floor > store.ballots(partition).floor;
             if is_higher
-                && store.has_new_versions_below(partition, dot_log_start, floor, peer)
+                && store.has_new_versions_below(partition, floor, peer)
                 && !planted!(StrictSyncIgnoresStale)
             {
                 cx.stats.anti_entropy_full_syncs_raced += 1;
@@ -151,9 +149,8 @@ impl FullSync {
             let ballots = (is_eligible || planted!(StrictFloorFromRecovering)).then_some(seen.ballots);
             OwnerReport { seen: seen.dots, stable_before_ms, epoch: seen.epoch, ballots }
         };
-        let is_usable = |seen: &PartitionSeenSet, store: &ShardStore| {
-            !store.has_new_dots(partition, dot_log_start, &seen.dots, peer)
-        };
+        let is_usable =
+            |seen: &PartitionSeenSet, store: &ShardStore| !store.has_new_dots(partition, &seen.dots, peer);
         let report = if is_usable(&seen, store) {
             report(seen, is_eligible)
         } else {

@@ -5,7 +5,7 @@
 //! on both sides.
 //!
 //! If this node has few rows of a partition, all leaves differ and it has almost no keys to send. One comparison
-//! then copies the whole partition in key order, with a full reply for each round trip.
+//! then copies the whole partition in key order, with a full reply and one write batch for each round trip.
 
 use std::ops::Range;
 
@@ -14,7 +14,7 @@ use gramme_api::{HashedKey, ScanBound, digest_of};
 use gramme_object::{IncomingObject, Key, Object};
 use gramme_quorum::ReplicaPosition;
 use gramme_ring::{NodeId, PartitionId};
-use gramme_shard::{ShardContext, repair_durability, request_header};
+use gramme_shard::{ChangeMarker, ShardContext, repair_durability, request_header};
 use gramme_step::{Instant, RequestId, ScanRange, ScanWaiter, SpaceUse, WriteOptions, WriteWaiter};
 use gramme_vclock::Context;
 use gramme_wire::PeerMessage;
@@ -46,6 +46,10 @@ pub(super) struct LeafComparison {
     pub(super) after: Option<Key>,
     /// The current page of local rows in a Merkle leaf comparison, which the peer may request.
     pub(super) rows: Vec<(HashedKey, Bytes)>,
+    /// The position up to which `rows` is complete.
+    pub(super) scanned_through: ScanBound,
+    /// The state of the partition when the scan for `rows` started.
+    scanned_at: ChangeMarker,
     /// The rows received from the peer in a Merkle leaf comparison that are waiting for local write capacity.
     received: Vec<(Key, Bytes)>,
     pub(super) keys: u64,
@@ -76,6 +80,8 @@ impl LeafComparison {
             next,
             last,
             rows: Vec::new(),
+            scanned_through: ScanBound::default(),
+            scanned_at: None,
             received: Vec::new(),
             keys: 0,
             bytes: 0,
@@ -94,6 +100,7 @@ impl LeafComparison {
     /// Starts reading the next page of local rows for a Merkle leaf comparison.
     pub(super) fn read(&mut self, local: &mut ShardContext<'_>, comparison_id: u64) {
         self.deadline = Some(local.cx.now.monotonic + RESPONSE_TIMEOUT_US);
+        self.scanned_at = local.store.change_marker(self.range.partition);
         let rows = ScanRange::Range { partition: self.range.partition, first: self.next, last: self.last };
         local.store.scan(
             local.cx,
@@ -118,16 +125,55 @@ impl LeafComparison {
         pending.into_iter().map(|leaf| LeafRange { leaves: leaf..leaf + 1, ..self.range.clone() }).collect()
     }
 
-    /// Records the peer's reply in a Merkle leaf comparison, and queues the objects in it to be merged
-    /// locally.
-    pub(super) fn on_reply(&mut self, reply: &CompareRangeReply) {
+    /// Records the peer's reply in a Merkle leaf comparison. Stores the objects of new keys together, and queues
+    /// the others to be merged one by one.
+    pub(super) fn on_reply(
+        &mut self,
+        local: &mut ShardContext<'_>,
+        comparison_id: u64,
+        reply: &CompareRangeReply,
+    ) {
         self.through = ScanBound { hash: reply.through, key: reply.last_key.clone() };
         // The peer may hold acknowledged writes that it cannot read and that this node lacks.
         self.is_complete &= !reply.is_corrupt;
-        self.received = reply.objects.iter().rev().cloned().collect();
-        let bytes = self.received.iter().map(|(_, stored)| stored.len() as u64).sum::<u64>();
+        let bytes = reply.objects.iter().map(|(_, stored)| stored.len() as u64).sum::<u64>();
         self.bytes += bytes;
         self.received_bytes += bytes;
+
+        let rows = reply
+            .objects
+            .iter()
+            .map(|(key, stored)| (local.cluster.map.hash_key(key.clone()), stored.clone()));
+        let (absent, mut others): (Vec<_>, Vec<_>) =
+            rows.partition(|(hashed_key, _)| self.was_absent(hashed_key));
+        let level =
+            absent.iter().map(|(hashed_key, _)| repair_durability(local.cluster, &hashed_key.key)).max();
+        if let Some(level) = level {
+            let writer = WriteWaiter::Exchange(comparison_id, self.peer);
+            let write_options = WriteOptions { writer, level, priority: Priority::Background };
+            others.extend(local.store.merge_page(
+                local.cx,
+                self.range.partition,
+                self.scanned_at,
+                absent,
+                write_options,
+            ));
+        }
+        let staged = reply.objects.len() - others.len();
+        if staged > 0 {
+            // The batch completes like a single row, which counts the remaining key.
+            self.merging += 1;
+            self.keys += staged as u64 - 1;
+        }
+        self.received =
+            others.into_iter().rev().map(|(hashed_key, stored)| (hashed_key.key, stored)).collect();
+    }
+
+    /// Returns `true` if the scan of the current page has covered the key and found no row.
+    fn was_absent(&self, hashed_key: &HashedKey) -> bool {
+        (hashed_key.hash.0, Some(&hashed_key.key)) > (self.next, self.after.as_ref())
+            && self.scanned_through.covers(hashed_key)
+            && self.rows.binary_search_by(|(ours, _)| ours.cmp(hashed_key)).is_err()
     }
 
     /// Merges as many of the rows that a peer sent in a Merkle leaf comparison as there is local write

@@ -16,13 +16,18 @@
 //!
 //! Recovery and partition transfers use the same exchanges. `order.rs` decides which partitions come first, and keeps
 //! concurrent exchanges from sending the same rows. `partitions.rs` records the stage and purpose of each partition.
+//!
+//! After an outage, `catch_up.rs` first sends the keys that the peer has missed, while exchanges wait (`pause.rs`).
 
+mod catch_up;
 mod full_sync;
 mod hot_leaves;
 mod lag;
 mod leaf;
+mod missed_keys;
 mod order;
 mod partitions;
+pub(crate) mod pause;
 mod peer;
 mod recovery;
 mod reports;
@@ -41,7 +46,8 @@ use gramme_ring::change::LayoutId;
 use gramme_ring::{NodeId, PartitionId};
 use gramme_shard::{ShardContext, request_header, through, to_replica_error};
 use gramme_step::{
-    Instant, LoadFailed, ReplyTo, RequestId, ScanPage, StepContext, Throttled, Timer, WriteWaiter,
+    Instant, LoadFailed, MissedWrite, ReplyTo, RequestId, ScanPage, StepContext, Throttled, Timer,
+    WriteWaiter,
 };
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{
@@ -49,12 +55,14 @@ use gramme_wire::peer::{
     RetireActorsReply, Roots, RootsReply, WriteReply,
 };
 
+use catch_up::CatchUp;
 use full_sync::FullSync;
 use hot_leaves::ordinary_leaf_keys;
 use lag::LagTracker;
 use leaf::{LeafComparison, RESPONSE_TIMEOUT_US, compared_key, send_repair};
 use order::enqueue_differing;
 use partitions::PartitionTable;
+use pause::{NOTICE_INTERVAL_US, send_notice};
 use peer::{DigestKind, Exchange, PeerSchedule, RowRequest};
 use recovery::RecoveryProgress;
 use retirement::ActorRetirement;
@@ -80,6 +88,9 @@ pub struct AntiEntropy {
     /// The anti-entropy schedule and current exchange of each reachable peer.
     peers: BTreeMap<NodeId, PeerSchedule>,
     lag: LagTracker,
+    catch_up: CatchUp,
+    /// The earliest time at which this node notifies its peers again that it is catching up.
+    next_notice_at: Instant,
     recovery: RecoveryProgress,
     retirement: ActorRetirement,
     transfers: PartitionTransfers,
@@ -91,7 +102,7 @@ pub struct AntiEntropy {
 
 impl Throttled for AntiEntropy {
     fn is_busy(&self) -> bool {
-        self.peers.values().any(|peer| peer.exchange.is_some())
+        self.peers.values().any(|peer| peer.exchange.is_some()) || self.catch_up.is_delivering()
     }
 
     fn set_rate(&mut self, cx: &mut StepContext, bytes_per_second: u64) {
@@ -107,6 +118,8 @@ impl Default for AntiEntropy {
             token_bucket: TokenBucket::new(INITIAL_BYTES_PER_SECOND),
             peers: BTreeMap::new(),
             lag: LagTracker::default(),
+            catch_up: CatchUp::default(),
+            next_notice_at: Instant(0),
             recovery: RecoveryProgress::default(),
             retirement: ActorRetirement::default(),
             transfers: PartitionTransfers::default(),
@@ -156,7 +169,7 @@ impl AntiEntropy {
     pub fn on_peer_up(&mut self, local: &mut ShardContext<'_>, peer: NodeId) {
         let now = local.cx.now.monotonic;
         self.peers.entry(peer).or_insert_with(|| PeerSchedule::new(now)).mark_stale(now);
-        self.set_timer(local.cx);
+        self.drive_catch_up(local);
     }
 
     /// Discards the exchange state of an unreachable peer, which may return with a different disk.
@@ -165,6 +178,7 @@ impl AntiEntropy {
         let now = local.cx.now.monotonic;
         self.lag.record_miss(peer, now, now);
         self.transfers.on_peer_down(peer);
+        self.catch_up.on_peer_down(local.cluster, peer);
         if let Some(mut peer) = self.peers.remove(&peer) {
             peer.stop(local.store);
         }
@@ -218,6 +232,8 @@ impl AntiEntropy {
     /// Rechecks replica recovery after a peer's heartbeat, and triggers exchanges if recovery or tombstone GC
     /// needs them.
     pub fn on_heartbeat(&mut self, local: &mut ShardContext<'_>) {
+        // A suspect peer can return without a new connection.
+        self.drive_catch_up(local);
         if local.cx.stats.partitions_recovering > 0 {
             self.recovery.finish_recovery(local);
         } else if gc_partitions(local).next().is_none()
@@ -255,8 +271,17 @@ impl AntiEntropy {
         self.drive(local);
     }
 
-    /// Aborts the anti-entropy exchange with the peer `to` if the undelivered request `id` belongs to it.
-    pub fn on_failed(&mut self, local: &mut ShardContext<'_>, to: NodeId, id: RequestId) {
+    /// Handles the undelivered request `id`. Aborts the exchange with the peer `to` if the request belongs to it.
+    pub fn on_failed(
+        &mut self,
+        local: &mut ShardContext<'_>,
+        to: NodeId,
+        id: RequestId,
+        failure: ReplicaError,
+    ) {
+        if self.catch_up.on_outcome(local.cx, to, id, Some(failure)) {
+            return self.drive_catch_up(local);
+        }
         let exchange = self.peers.get(&to).and_then(|peer| peer.exchange.as_ref());
         if exchange.is_some_and(|exchange| exchange.is_pending(id)) {
             self.fail(local, to);
@@ -272,6 +297,55 @@ impl AntiEntropy {
         self.set_timer(local.cx);
     }
 
+    // Catching up after an outage.
+
+    /// Records a write that another owner may have missed, and that no fallback has stored for it.
+    pub fn on_missed_write(&mut self, local: &mut ShardContext<'_>, write: &MissedWrite) {
+        if write.owner != local.cx.local_id() && local.store.owns(write.hashed_key.partition) {
+            self.catch_up.record(local, write.owner, &write.hashed_key);
+        }
+    }
+
+    /// Sends `peer` a page of the rows that it has missed.
+    pub fn on_catch_up_page(
+        &mut self,
+        local: &mut ShardContext<'_>,
+        peer: NodeId,
+        number: u64,
+        result: Result<ScanPage, LoadFailed>,
+    ) {
+        let rows = result.iter().flat_map(|page| &page.rows);
+        charge(&mut self.token_bucket, local.cx, rows.map(|(_, stored)| stored.len() as u64).sum());
+        self.catch_up.on_page(local.cx.now.monotonic, peer, number, result);
+        self.drive_catch_up(local);
+    }
+
+    /// Pauses the exchanges of `node`, which may be this one, unless a recovery or a transfer needs them.
+    pub fn on_catching_up(&mut self, local: &mut ShardContext<'_>, node: NodeId) {
+        let now = local.cx.now.monotonic;
+        let is_local = node == local.cx.local_id();
+        // Every shard receives the notice, so only the first one passes it on.
+        if is_local && local.cx.shard_index() == 0 && self.next_notice_at <= now {
+            self.next_notice_at = now + NOTICE_INTERVAL_US / 2;
+            for peer in self.peers.keys() {
+                send_notice(local.cx, *peer, node);
+            }
+        }
+        if local.cx.stats.partitions_recovering > 0 {
+            return;
+        }
+        for (id, peer) in &mut self.peers {
+            if (is_local || *id == node) && self.transfers.pending_from(local, *id).next().is_none() {
+                peer.pause.on_notice(now);
+            }
+        }
+    }
+
+    fn drive_catch_up(&mut self, local: &mut ShardContext<'_>) {
+        self.catch_up.drive(local, &self.token_bucket);
+        self.set_timer(local.cx);
+    }
+
     // The stages of an exchange.
 
     /// Starts an anti-entropy exchange by sending the peer one digest of all partitions that both nodes
@@ -280,7 +354,7 @@ impl AntiEntropy {
         let seen_set_partitions = self.full_sync_targets(local, id);
         let Some(peer) = self.peers.get_mut(&id) else { return debug_panic!("the peer is unknown") };
         let full_syncs =
-            seen_set_partitions.iter().filter_map(|partition| FullSync::start(local, *partition));
+            seen_set_partitions.iter().filter_map(|partition| FullSync::start(local, id, *partition));
         let partitions = PartitionTable::new(full_syncs);
         let mut exchange = Exchange { started_at: local.cx.now.monotonic, partitions, ..Exchange::default() };
         let digest = combined_digest(&local.shared_with(id));
@@ -445,15 +519,22 @@ impl AntiEntropy {
                 if !exchange.is_partial && !exchange.has_unrepaired {
                     self.lag.record_sync(id, exchange.started_at);
                 }
+                // An exchange skips the partitions of a peer that has just restarted, which must not end its delivery.
+                let needs_backlog =
+                    exchange.is_partial || exchange.has_unrepaired && self.catch_up.is_delivering();
+                if !needs_backlog {
+                    self.catch_up.discard(id);
+                }
                 peer.finish(local.cx.now.monotonic, local.store);
             }
         }
-        self.set_timer(local.cx);
+        self.drive_catch_up(local);
     }
 
     /// Starts the next pages of the exchange with `peer`, and requests more Merkle leaves if none are queued.
     fn start_requests(&mut self, local: &mut ShardContext<'_>, peer: NodeId) {
-        let Some(exchange) = self.peers.get_mut(&peer).and_then(|peer| peer.exchange.as_mut()) else {
+        let schedule = self.peers.get_mut(&peer).filter(|peer| peer.pause.until() <= local.cx.now.monotonic);
+        let Some(exchange) = schedule.and_then(|peer| peer.exchange.as_mut()) else {
             return;
         };
         exchange.start_pages(local, peer, &self.token_bucket);
@@ -486,7 +567,8 @@ impl AntiEntropy {
     }
 
     fn set_timer(&mut self, cx: &mut StepContext) {
-        let due = self.peers.values().filter_map(|peer| peer.next_timer(&self.token_bucket)).min();
+        let due = self.peers.values().filter_map(|peer| peer.next_timer(&self.token_bucket));
+        let due = due.chain(self.catch_up.next_timer(&self.token_bucket)).min();
         cx.timers.set_if_earlier(&mut self.timer, due, Timer::AntiEntropy);
     }
 
@@ -508,7 +590,8 @@ impl AntiEntropy {
         let Some(Exchange { comparisons, row_requests, .. }) = self.exchange_with(peer) else { return };
         let Some(comparison) = comparisons.get_mut(&number) else { return };
         let Ok(page) = result else { return self.skip(local, peer, number) };
-        let ScanBound { hash: last, key: last_key } = through(&page, comparison.last);
+        comparison.scanned_through = through(&page, comparison.last);
+        let ScanBound { hash: last, key: last_key } = comparison.scanned_through.clone();
         let bytes = page.rows.iter().map(|(_, stored)| stored.len() as u64).sum::<u64>();
         local.cx.stats.anti_entropy_compared_bytes += bytes;
         comparison.rows = page.rows;
@@ -558,7 +641,7 @@ impl AntiEntropy {
         }
         // A page costs the bytes read or the bytes transferred, whichever is more. The former are already charged.
         let compared = comparison.rows.iter().map(|(_, stored)| stored.len() as u64).sum::<u64>();
-        comparison.on_reply(reply);
+        comparison.on_reply(local, number, reply);
         for (hashed_key, stored) in comparison.take_requested(local, reply) {
             let id = send_repair(local, from, &hashed_key, stored);
             row_requests.insert(id, RowRequest::Repair { number, hashed_key });
@@ -584,7 +667,7 @@ impl AntiEntropy {
     /// Handles a peer's reply to an anti-entropy repair, and drops the local versions that the peer reports
     /// as superseded.
     ///
-    /// Returns `true` if the reply belongs to an exchange.
+    /// Returns `true` if the reply belongs to an exchange or a catch-up.
     pub fn on_write_reply(
         &mut self,
         local: &mut ShardContext<'_>,
@@ -592,6 +675,10 @@ impl AntiEntropy {
         id: RequestId,
         reply: &WriteReply,
     ) -> bool {
+        if self.catch_up.on_outcome(local.cx, from, id, to_replica_error(reply.header.status)) {
+            self.drive_catch_up(local);
+            return true;
+        }
         let Some(Exchange { comparisons, row_requests, .. }) = self.exchange_with(from) else { return false };
         let Some(RowRequest::Repair { number, hashed_key }) = row_requests.remove(&id) else { return false };
         let Some(comparison) = comparisons.get_mut(&number) else {
@@ -781,6 +868,7 @@ impl AntiEntropy {
         if let Some(schedule) = self.peers.get_mut(&peer) {
             schedule.on_in_sync(now);
             self.lag.record_sync(peer, now);
+            self.catch_up.discard(peer);
         }
     }
 }

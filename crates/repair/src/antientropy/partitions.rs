@@ -251,9 +251,8 @@ impl PartitionTable {
         is_canceled: impl Fn(&ShardStore, PartitionId) -> bool,
     ) {
         for (&partition, record) in &mut self.records {
-            if record.full_sync.is_some() && is_canceled(store, partition) {
-                record.full_sync = None;
-                store.unwatch(partition);
+            if let Some(sync) = record.full_sync.take_if(|_| is_canceled(store, partition)) {
+                store.unwatch(partition, sync.peer());
             }
         }
     }

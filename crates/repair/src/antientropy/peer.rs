@@ -18,6 +18,7 @@ use super::hot_leaves::HotLeaves;
 use super::leaf::{LeafComparison, LeafRange, RESPONSE_TIMEOUT_US};
 use super::order::is_almost_complete;
 use super::partitions::{PartitionTable, Purpose};
+use super::pause::Pause;
 use super::reports::ReportPoll;
 
 /// The interval until the next anti-entropy exchange after one that repaired something, in microseconds.
@@ -65,6 +66,7 @@ pub(super) struct PeerSchedule {
     pub(super) previous_seen_sets: BTreeMap<PartitionId, PartitionSeenSet>,
     pub(super) hot_leaves: HotLeaves,
     pub(super) reports: ReportPoll,
+    pub(super) pause: Pause,
 }
 
 /// An in-flight request for Merkle digests. An exchange has at most one.
@@ -131,6 +133,7 @@ impl PeerSchedule {
             previous_seen_sets: BTreeMap::new(),
             hot_leaves: HotLeaves::default(),
             reports: ReportPoll::default(),
+            pause: Pause::default(),
         }
     }
 
@@ -141,7 +144,7 @@ impl PeerSchedule {
     }
 
     pub(super) fn is_due(&self, now: Instant) -> bool {
-        self.exchange.is_none() && self.next_exchange_at <= now
+        self.exchange.is_none() && self.next_exchange_at.max(self.pause.until()) <= now
     }
 
     /// Records that the peer is missing data, and schedules an early anti-entropy exchange unless the last
@@ -176,6 +179,7 @@ impl PeerSchedule {
     /// node's next exchange unless one is needed.
     pub(super) fn on_in_sync(&mut self, now: Instant) {
         self.stale_since = None;
+        self.pause.on_exchange_completed();
         if self.exchange.is_none() && !self.is_needed {
             self.backoff(now);
         }
@@ -198,6 +202,7 @@ impl PeerSchedule {
             return debug_panic!("no exchange is running");
         };
         self.has_failed = false;
+        self.pause.on_exchange_completed();
         self.extension_us = 0;
         if is_partial {
             let delay = if received_bytes >= MAX_RECEIVED_BYTES { 0 } else { URGENT_DELAY_US };
@@ -260,8 +265,8 @@ impl PeerSchedule {
         };
         let mut completed = Vec::new();
         for (partition, sync) in exchange.partitions.take_ended_syncs() {
-            completed.extend(sync.finish(local, peer, partition, &mut self.previous_seen_sets));
-            local.store.unwatch(partition);
+            completed.extend(sync.finish(local, partition, &mut self.previous_seen_sets));
+            local.store.unwatch(partition, peer);
             self.reports.incomplete.remove(&partition);
         }
         completed
@@ -281,17 +286,17 @@ impl PeerSchedule {
     pub(super) fn on_owners_changed(&mut self, store: &mut ShardStore) {
         self.reports = ReportPoll::default();
         let Some(exchange) = &mut self.exchange else { return };
-        // If the partition were dropped and created again first, `unwatch` would end the recording of a later sync.
         exchange.partitions.cancel_full_syncs(store, |store, partition| !store.owns(partition));
     }
 
     /// Returns the time of the next scheduled anti-entropy work or timeout for this peer.
     pub(super) fn next_timer(&self, token_bucket: &TokenBucket) -> Option<Instant> {
-        let Some(exchange) = &self.exchange else { return Some(self.next_exchange_at) };
+        let resume_at = self.pause.until();
+        let Some(exchange) = &self.exchange else { return Some(self.next_exchange_at.max(resume_at)) };
         // If the pages in progress reserve all that the bucket can hold, only the end of one of them helps.
         let can_start = exchange.has_page_to_start() && exchange.reserved_bytes() < token_bucket.rate();
-        let page_at = can_start.then(|| Instant(exchange.unreserved(token_bucket).ready_at()));
-        let leaves_at = exchange.needs_leaves().then(|| Instant(token_bucket.ready_at()));
+        let page_at = can_start.then(|| Instant(exchange.unreserved(token_bucket).ready_at()).max(resume_at));
+        let leaves_at = exchange.needs_leaves().then(|| Instant(token_bucket.ready_at()).max(resume_at));
         [exchange.deadline(), page_at, leaves_at].into_iter().flatten().min()
     }
 }

@@ -96,6 +96,7 @@ fn size(message: &PeerMessage) -> usize {
         | PeerMessage::Progress(_)
         | PeerMessage::Drain(_)
         | PeerMessage::DrainReply(_)
+        | PeerMessage::CatchingUp(_)
         | PeerMessage::LayoutDeltas(_)
         | PeerMessage::Watch(_)
         | PeerMessage::Probe(_)

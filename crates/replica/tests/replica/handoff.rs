@@ -60,6 +60,19 @@ fn handoff_bounds_hints_in_flight() {
 }
 
 #[test]
+fn long_handoff_pauses_anti_entropy() {
+    let mut harness = harness(8);
+    let owner = harness.store_hints_for_one_owner(3, "x");
+    harness.step(Input::PeerUp(owner));
+    let hints = harness.take_sent_hints();
+    harness.now += SECOND;
+    for (_, id, _) in hints {
+        harness.reply_to_hint(owner, id, ReplicaStatus::DoneSynced);
+    }
+    assert_eq!(harness.sent.iter().filter(|(.., message)| message.name() == "CatchingUp").count(), 1);
+}
+
+#[test]
 fn handoff_follows_pace_of_overloaded_owner() {
     let mut harness = start_harness(8, StoredState::default(), Limits { hint_bytes: 1 << 20, ..LIMITS });
     harness.verify_startup();

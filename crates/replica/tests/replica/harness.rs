@@ -40,6 +40,8 @@ pub(crate) struct Harness {
     pub(crate) lag: u64,
     /// The number of hash range scans so far.
     pub(crate) range_scans: u32,
+    /// The number of rows that scans have returned so far.
+    pub(crate) scanned_rows: u64,
     pub(crate) objects: std::collections::BTreeMap<Key, Bytes>,
     /// Deleted rows that the storage engine has not dropped yet. A scan page may contain only such rows.
     pub(crate) removed: std::collections::BTreeSet<Key>,
@@ -217,6 +219,7 @@ pub(crate) fn start_with_config(config: Config, recovered: StoredState) -> Harne
         skew: 0,
         lag: 0,
         range_scans: 0,
+        scanned_rows: 0,
         objects: std::collections::BTreeMap::new(),
         removed: std::collections::BTreeSet::new(),
         hints: std::collections::BTreeMap::new(),
@@ -385,6 +388,7 @@ impl Harness {
                 Effect::Scan { scan, rows, after, limit } => {
                     self.range_scans += u32::from(matches!(rows, ScanRange::Range { .. }));
                     let page = self.page(rows, after.as_ref(), limit);
+                    self.scanned_rows += page.rows.len() as u64;
                     self.complete_read(Input::Scanned { scan, result: Ok(page) });
                 }
                 Effect::ReadIndex { read, rows } => {
@@ -457,6 +461,10 @@ impl Harness {
         let (partition, hashes) = match rows {
             ScanRange::Range { partition, first, last } => (partition, first..=last),
             ScanRange::Hints(target, _) => return self.hint_page(target, after),
+            ScanRange::Keys(keys) => {
+                return ScanPage::from_keys(&keys, |key| Ok::<_, ()>(self.stored(key).cloned()))
+                    .expect("a page");
+            }
             ScanRange::Group { .. } => panic!("range queries of key groups are tested in the simulator"),
         };
         let existing = self.objects.iter().map(|(key, stored)| (key, Some(stored.clone())));

@@ -15,10 +15,12 @@ use gramme_wire::peer::{
     DiskPressure, DrainReply, Repair, ReplicaStatus, RequestHeader, ScanIndex, ScanIndexReply,
 };
 
+use crate::copied_pages::request_page_of;
 use crate::harness::*;
 use crate::hints::version;
 use crate::layouts::transfer_away;
 use crate::peers::SECOND;
+use crate::scrub::{LARGE_STORE_ROWS, fill_large_store};
 
 fn index_name(key: &Key) -> IndexName {
     IndexName::new(key.bucket_type(), key.bucket(), "i").expect("a name")
@@ -161,6 +163,22 @@ pub(crate) fn hidden_value_has_row() {
     harness.store(key.clone(), document(1, "x"));
     harness.store(key, document(2, "y"));
     assert_eq!(harness.stored_terms(), ["x", "y"]);
+}
+
+#[test]
+fn copied_page_has_rows_that_a_concurrent_delete_removes() {
+    let mut harness = harness(3);
+    harness.connect();
+    harness.change_index(&key(), &[create("a")]);
+    let other = harness.key_in_other_leaf();
+    let page =
+        request_page_of(&mut harness, vec![(key(), document(1, "x")), (other.clone(), document(2, "y"))]);
+    harness.blocked_keys = vec![key(), other];
+    harness.step(page);
+    let copied = Object::decode(&document(1, "x")).expect("an object");
+    harness.store(key(), tombstone(version(3, "").0, copied.context()));
+    assert!(harness.blocked_loads.is_empty());
+    assert_eq!(harness.stored_terms(), ["y"]);
 }
 
 /// A patch changes the rows of its own fields only, so that the index adds nothing to a write of another field.
@@ -316,6 +334,18 @@ fn check_replaces_build_that_lacks_row() {
     harness.index_rows.clear();
     harness.drive(70 * SECOND, |_, _, _| None);
     assert_eq!((harness.replica.stats().index_builds, harness.scan_index()), (2, Ok(1)));
+}
+
+#[test]
+fn check_after_restart_follows_scrub() {
+    let mut before = with_index(3);
+    fill_large_store(&mut before);
+    let mut harness = before.restart_with_index(before.disk.clone());
+    let checked_rows = |harness: &Harness| harness.scanned_rows - harness.replica.stats().scrub_rows;
+    harness.drive(10 * SECOND, |_, _, _| None);
+    assert!(checked_rows(&harness) < LARGE_STORE_ROWS);
+    harness.drive(50 * SECOND, |_, _, _| None);
+    assert!(checked_rows(&harness) >= LARGE_STORE_ROWS);
 }
 
 /// The node misses the drop, and learns only of the second index.

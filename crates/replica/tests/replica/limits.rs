@@ -289,6 +289,37 @@ fn cache_borrows_and_returns_spare_memory() {
     assert_eq!(harness.replica.stats().object_cache_bytes, 0);
 }
 
+#[test]
+fn new_keys_fill_cache_only_once_they_are_read() {
+    let mut harness = harness(3);
+    let named = |number: u64| Key::new("default", "b", number.to_string()).expect("valid parts");
+    for number in 0..700 {
+        harness.put(number, ClientPut { key: named(number), ..client_put(&"v".repeat(1_000)) });
+        for (to, id, _) in harness.take_writes() {
+            harness.acknowledge(to, id, ReplicaStatus::DoneSynced);
+        }
+        harness.commit_all();
+        assert!(matches!(harness.take_response(), Response::Put(Ok(_))));
+    }
+    assert!(harness.replica.stats().object_cache_bytes <= LIMITS.cache_bytes / 10);
+    let mut count_misses = |numbers: std::ops::Range<u64>| {
+        let before = harness.replica.stats().object_cache_misses;
+        for number in numbers {
+            let key = named(number);
+            let header = gramme_wire::peer::RequestHeader {
+                partition: harness.partition_of(&key),
+                ..harness.header()
+            };
+            let read = Read { header, key, omit_above_bytes: 0, extras: None };
+            harness.step(Input::Message { from: B, id: RequestId(number), message: PeerMessage::Read(read) });
+        }
+        harness.replica.stats().object_cache_misses - before
+    };
+    assert_eq!(count_misses(650..700), 0, "a read soon after the write");
+    assert_eq!(count_misses(0..600), 600);
+    assert_eq!(count_misses(0..600), 0, "the rows fit if they are packed");
+}
+
 /// Repairs twice as many bytes as the cache holds.
 #[test]
 fn repairs_do_not_evict_keys_of_clients() {

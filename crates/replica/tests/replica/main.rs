@@ -1,8 +1,10 @@
 //! Integration tests that drive a single replica one input at a time and control when its commits complete.
 
 mod bulk_copy;
+mod catch_up;
 mod clocks;
 mod contexts;
+mod copied_pages;
 mod degradation;
 mod eligibility;
 mod excerpts;

@@ -18,6 +18,7 @@ use gramme_vclock::{Actor, Dot};
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{DiskPressure, Heartbeat, ReplicaStatus};
 
+use crate::copied_pages::request_page_of;
 use crate::harness::*;
 use crate::peers::*;
 
@@ -198,6 +199,27 @@ pub(crate) fn patch_without_base_is_not_stored() {
             let row = if is_owner { harness.objects.get(&key) } else { harness.hints.values().next() };
             assert!(Object::decode(row.expect("a row")).is_ok_and(|object| object == expected.state));
         }
+    }
+}
+
+#[test]
+fn copied_page_supplies_base_of_later_patch() {
+    let first = Remote::base(&[]).patch(2, set("a"));
+    let second = first.patch(2, set("b"));
+    for is_durable in [false, true] {
+        let mut harness = harness(3);
+        harness.connect();
+        let page = request_page_of(&mut harness, vec![(crdt_key(), first.whole().1)]);
+        harness.blocked_keys.push(crdt_key());
+        harness.step(page);
+        assert!(harness.blocked_loads.is_empty());
+        harness.blocked_keys.clear();
+        if is_durable {
+            harness.commit_all();
+            assert_fields(&harness, &["a"]);
+        }
+        assert_eq!(deliver(&mut harness, &crdt_key(), second.without_bases()), ReplicaStatus::DoneSynced);
+        assert_fields(&harness, &["a", "b"]);
     }
 }
 

@@ -1,17 +1,100 @@
 //! Tests for scrubbing: corrupt rows are detected, dropped and restored from other replicas.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use bytes::Bytes;
-use gramme_object::{Key, Object};
+use gramme_admission::ThrottleConfig;
+use gramme_object::{Content, Key, Object, Sibling};
 use gramme_quorum::ReplicaPosition;
 use gramme_replica::{Replica, StartError};
 use gramme_ring::PartitionId;
-use gramme_step::{Input, Now, RequestId, StoredState};
+use gramme_step::{Config, Input, Now, RequestId, StoredState};
 use gramme_vclock::{Actor, Context, Dot};
 use gramme_wire::PeerMessage;
-use gramme_wire::peer::{Leaves, Repair, Roots};
+use gramme_wire::peer::{DiskPressure, Leaves, Repair, Roots};
 
 use crate::harness::*;
 use crate::peers::*;
+
+pub(crate) const LARGE_STORE_ROWS: u64 = 240;
+const DAY_US: u64 = 86_400 * SECOND;
+
+fn store_numbered(harness: &mut Harness, number: u64, content: Option<Content>, expires_at_ms: Option<u64>) {
+    let key = Key::new("default", "b", format!("row{number}")).expect("valid");
+    let dot = Dot::new(Actor(2), number + 1);
+    let sibling = Sibling { content, expires_at_ms, ..value(dot).siblings()[0].1.clone() };
+    let object = Object::from_write(&Context::new(), dot, sibling).encode().into();
+    let repair =
+        Repair { header: harness.header_for(&key), key, position: ReplicaPosition::default(), object };
+    harness.step(Input::Message { from: B, id: RequestId(9), message: PeerMessage::Repair(repair) });
+    harness.commit_all();
+}
+
+/// Stores about three times as much as the scrub reads before its first pause.
+pub(crate) fn fill_large_store(harness: &mut Harness) {
+    let content = Content::from_body(&vec![7; 200_000]);
+    for number in 0..LARGE_STORE_ROWS {
+        store_numbered(harness, number, Some(content.clone()), None);
+    }
+    assert_eq!(harness.replica.stats().keys, LARGE_STORE_ROWS);
+}
+
+fn restarted_without_rate_limit(before: &Harness, scrub_interval_us: u64) -> Harness {
+    let background = ThrottleConfig { min_rate: 1 << 30, max_rate: 1 << 30, target_p99: 20_000 };
+    let config = Config { background, scrub_interval_us, ..config(3, LIMITS) };
+    let mut harness = start_with_config(config, before.disk.clone());
+    harness.objects = before.objects.clone();
+    harness.verify_startup();
+    harness
+}
+
+#[test]
+fn short_runs_read_part_of_store_and_together_cover_it() {
+    let mut harness = harness(3);
+    fill_large_store(&mut harness);
+    let lost: BTreeMap<_, _> =
+        harness.objects.keys().map(|key| (harness.partition_of(key), key.clone())).collect();
+    for key in lost.values() {
+        harness.objects.remove(key);
+    }
+    let mut detected = BTreeSet::new();
+    for skew_days in [0, 400, -400, 0] {
+        harness = restarted_without_rate_limit(&harness, DAY_US);
+        harness.skew = skew_days * DAY_US.cast_signed();
+        harness.drive(5 * SECOND, |_, _, _| None);
+        harness.commit_all();
+        assert!(harness.replica.stats().scrub_rows < LARGE_STORE_ROWS * 3 / 4);
+        detected.extend(harness.corrupt_partitions.iter().copied());
+    }
+    assert_eq!(detected.len(), lost.len());
+}
+
+#[test]
+fn pass_is_faster_with_short_interval_low_disk_space_or_much_garbage() {
+    let is_fast = |mut harness: Harness| {
+        harness.drive(15 * SECOND, |_, _, _| None);
+        harness.replica.stats().scrubs > 0
+    };
+    let mut before = harness(3);
+    fill_large_store(&mut before);
+    assert!(!is_fast(restarted_without_rate_limit(&before, DAY_US)));
+    assert!(is_fast(restarted_without_rate_limit(&before, 20 * SECOND)));
+    let mut low = restarted_without_rate_limit(&before, DAY_US);
+    low.step(Input::DiskPressure(DiskPressure::Low));
+    assert!(is_fast(low));
+    for number in LARGE_STORE_ROWS..2 * LARGE_STORE_ROWS {
+        store_numbered(&mut before, number, None, None);
+    }
+    assert!(!is_fast(restarted_without_rate_limit(&before, DAY_US)), "the tombstones use little space");
+    let content = Content::from_body(&vec![7; 200_000]);
+    for number in 2 * LARGE_STORE_ROWS..5 * LARGE_STORE_ROWS / 2 {
+        store_numbered(&mut before, number, Some(content.clone()), Some(WALL_CLOCK_US / 1_000 + 1_000));
+    }
+    let mut expired = restarted_without_rate_limit(&before, DAY_US);
+    expired.now += 60 * SECOND;
+    expired.verify_startup();
+    assert!(is_fast(expired));
+}
 
 #[test]
 fn partition_with_corrupt_row_starts_recovery() {

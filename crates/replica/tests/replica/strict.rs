@@ -18,7 +18,8 @@ use gramme_step::{ClientRequestId, Input, RequestId, ScriptJob, ScriptResult};
 use gramme_vclock::{Actor, SeenSet};
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{
-    PartitionBallots, PartitionSeenSet, ReplicaStatus, Roots, RootsReply, StrictReply, StrictRequest,
+    PartitionBallots, PartitionSeenSet, Read, ReplicaStatus, RequestHeader, Roots, RootsReply, StrictReply,
+    StrictRequest,
 };
 
 use crate::harness::*;
@@ -464,6 +465,18 @@ fn write_reads_unless_local_version_has_current_ballot() {
     owner.start_increment();
     owner.accept(B, None);
     assert_eq!(owner.take_number(), 12);
+    // So does a write after reads of other keys have made the cache pack the row.
+    for number in 0..50_u64 {
+        let key = Key::new("default", "b", number.to_string()).expect("valid parts");
+        let partition = owner.node.partition_of(&key);
+        let header = RequestHeader { partition, ..owner.node.header() };
+        let message = PeerMessage::Read(Read { header, key, omit_above_bytes: 0, extras: None });
+        owner.node.step(Input::Message { from: B, id: RequestId(number), message });
+    }
+    owner.node.sent.clear();
+    owner.start_increment();
+    owner.accept(B, None);
+    assert_eq!(owner.take_number(), 13);
 }
 
 /// Only the proposer has stored a write, so a later read of B and C would miss it.

@@ -404,6 +404,11 @@ fn scan_page(
             (prefix.namespace, prefix.partition, prefix.hash.0, prefix.hash.0)
         }
         ScanRange::Range { partition, first, last } => (Namespace::Data, partition, first, last),
+        ScanRange::Keys(ref keys) => {
+            return ScanPage::from_keys(keys, |key| {
+                store.get(&row_key(key)).map_err(|error| error.to_string())
+            });
+        }
         ScanRange::Hints(target, part) => {
             let (first, last) = part.range();
             (Namespace::Hints(target), part, first, last)

@@ -1,7 +1,7 @@
 //! Deletes the rows of the builds that are no longer in use.
 //!
 //! No list of such builds is kept, because it could be lost with the node's other records. Shard 0 instead scans the gaps
-//! between the numbers of the current builds: after a build has ended, at startup and with each check.
+//! between the numbers of the current builds: after a build has ended, at startup and once in each scrub interval.
 
 use bytes::Bytes;
 use gramme_base::debug_panic;
@@ -75,7 +75,7 @@ impl ShardIndexes {
         let Cleanup::Reading { end, restart } = self.cleanup else {
             return debug_panic!("no cleanup is reading");
         };
-        // After an error, the rest of the gap waits for the next check.
+        // After an error, the rest of the gap waits for the next cleanup.
         let IndexPage { mut rows, through } = result.unwrap_or_default();
         // A build may have started in the gap since the read did.
         rows.retain(|row| !self.is_in_use(row.build));

@@ -64,7 +64,7 @@ gramme_base::structs! { SliceRecord { finished: Vec<(u64, IndexSize)>, pass: Opt
 #[derive(Debug, Default)]
 struct Slice {
     record: SliceRecord,
-    /// Whether a size has changed since the record was stored.
+    /// Whether a size or the position of a check has changed since the record was stored.
     is_changed: bool,
     is_check_due: bool,
 }
@@ -93,7 +93,7 @@ pub struct ShardIndexes {
     cleanup: Cleanup,
     readers: BTreeMap<u64, Reader>,
     token_bucket: TokenBucket,
-    next_check_at: Instant,
+    next_cleanup_at: Instant,
     next_sizes_at: Instant,
 }
 
@@ -117,7 +117,7 @@ impl ShardIndexes {
             cleanup: Cleanup::Idle,
             readers: BTreeMap::new(),
             token_bucket: TokenBucket::new(0),
-            next_check_at: Instant(0),
+            next_cleanup_at: Instant(0),
             next_sizes_at: Instant(0),
         })
     }
@@ -143,6 +143,20 @@ impl ShardIndexes {
                 pass.builds.retain(is_kept);
             }
         }
+    }
+
+    /// Returns the ring slices of this shard that some build has finished.
+    pub fn built_slices(&self) -> Vec<u8> {
+        self.slices
+            .iter()
+            .filter(|(_, slice)| !slice.record.finished.is_empty())
+            .map(|(number, _)| *number)
+            .collect()
+    }
+
+    /// Schedules a check that no row is missing in one of the [`Self::built_slices`].
+    pub fn request_check(&mut self, slice: u8) {
+        self.slice_mut(slice).is_check_due = true;
     }
 
     /// Sets the status with which this node refuses all scans, or lets it answer them.
@@ -235,7 +249,7 @@ impl ShardIndexes {
         cx.out.push(Effect::ReadIndex { read, rows });
     }
 
-    /// Updates the metrics, and stores the changed sizes if that is due.
+    /// Updates the metrics, and stores the changed sizes and the positions of checks if that is due.
     fn publish_sizes(&mut self, cx: &mut StepContext) {
         let IndexSize { rows, bytes, skipped } =
             self.builds().map(|build| self.progress(cx, build).size).sum();
@@ -244,7 +258,8 @@ impl ShardIndexes {
         cx.stats.index_skipped_values = skipped;
         if cx.now.monotonic >= self.next_sizes_at && cx.disk_pressure != DiskPressure::Full {
             self.next_sizes_at = cx.now.monotonic + SIZE_INTERVAL_US;
-            let changed = self.slices.iter_mut().filter(|(_, slice)| slice.is_changed);
+            let changed =
+                self.slices.iter_mut().filter(|(_, slice)| slice.is_changed || slice.record.is_checking());
             let records: Vec<_> = changed.map(|(number, slice)| slice.row(*number)).collect();
             if !records.is_empty() {
                 cx.commit(records, DurabilityLevel::Written, Priority::Background);
@@ -256,7 +271,8 @@ impl ShardIndexes {
 impl Slice {
     /// Returns the row that stores the slice's record.
     fn row(&mut self, number: u8) -> BatchOp {
-        self.is_changed = false;
+        // The end of a check must be stored too, or every restart would resume it.
+        self.is_changed = self.record.is_checking();
         SLICES.keyed_row(&number, &self.record)
     }
 }
@@ -317,15 +333,12 @@ impl Throttled for ShardIndexes {
 }
 
 impl ShardContext<'_> {
-    /// Starts the periodic check and cleanup of the indexes if they are due, and continues the background work.
+    /// Starts the periodic cleanup of the indexes if it is due, and continues the background work.
     pub fn on_index_timer(&mut self) {
         let cx = &mut *self.cx;
         let indexes = &mut self.store.indexes;
-        if cx.now.monotonic >= indexes.next_check_at {
-            indexes.next_check_at = cx.now.monotonic + cx.config.scrub_interval_us;
-            for slice in indexes.slices.values_mut() {
-                slice.is_check_due = !slice.record.finished.is_empty();
-            }
+        if cx.now.monotonic >= indexes.next_cleanup_at {
+            indexes.next_cleanup_at = cx.now.monotonic + cx.config.scrub_interval_us;
             indexes.start_cleanup(cx);
         }
         indexes.publish_sizes(cx);

@@ -84,6 +84,11 @@ impl Stage {
 }
 
 impl SliceRecord {
+    /// Returns `true` if a pass is in progress that checks indexes.
+    pub(super) fn is_checking(&self) -> bool {
+        self.pass.is_some() && !self.is_building()
+    }
+
     /// Returns `true` if a pass is in progress that builds indexes.
     fn is_building(&self) -> bool {
         self.pass.iter().flat_map(|pass| &pass.builds).any(|(number, _)| !self.is_finished(*number))
@@ -156,7 +161,7 @@ impl ShardContext<'_> {
 }
 
 impl ShardIndexes {
-    fn slice_mut(&mut self, slice: u8) -> &mut Slice {
+    pub(super) fn slice_mut(&mut self, slice: u8) -> &mut Slice {
         self.slices
             .get_mut(&slice)
             .unwrap_or_else(|| unreachable!("a shard has passes only for its own slices"))

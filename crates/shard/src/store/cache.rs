@@ -15,6 +15,14 @@
 //! limit in bytes, and its eviction policy is S3-FIFO (Yang et al., SOSP 2023). A new entry is on probation, and is
 //! protected only if its key is used again. A client that reads every key once therefore evicts only a tenth of the
 //! working set.
+//!
+//! A restore or import looks like any other write to a replica, but it creates its keys. A key therefore reaches probation
+//! only when an operation finds a durable value in it. Until then it is in a small tier of its own, which serves a read that
+//! closely follows the first write.
+//!
+//! A decoded object is much larger than a small row. The working set therefore *packs* such a row into one buffer with its
+//! key, and keeps only the most recently decoded objects. Large rows stay decoded, because decoding validates every member
+//! of a collection. In both forms, the object's values point into the encoding.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -24,14 +32,18 @@ use foldhash::fast::FixedState;
 use gramme_api::{HashedKey, Namespace};
 use gramme_base::debug_panic;
 use gramme_step::{BatchSeq, CachedObject, Instant, KeyOp};
-use xxhash_rust::xxh3::xxh3_64;
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+use super::decode_cached;
 
 /// The number of hash tables. A table moves all its entries when it grows, which would stall the worker if it
 /// had millions.
 const TABLES: usize = 1_024;
-/// The estimated memory of an entry without its key and versions: its allocations, and its share of a hash table
-/// and of the eviction queue.
-const ENTRY_OVERHEAD_BYTES: usize = 640;
+/// The estimated memory of an entry without its key and row: a reference count, and its share of a hash table, of the
+/// eviction queue and of the ghosts.
+const ENTRY_OVERHEAD_BYTES: usize = 192;
+/// The estimated additional memory of a row that is not packed, without its versions.
+const OBJECT_OVERHEAD_BYTES: usize = 448;
 /// The estimated memory of a decoded version without its value.
 const VERSION_OVERHEAD_BYTES: usize = 128;
 /// The number of used entries that one step may skip, in addition to one for each entry that it evicts. Without a
@@ -42,6 +54,14 @@ const MAX_SHRINK_BYTES: u64 = 16 << 20;
 /// The number of recently changed entries that may still share their memory with a message. A key that is written
 /// constantly is then not copied for each write.
 const MAX_ATTACHED_ENTRIES: usize = 16;
+/// The number of packed rows that also keep their decoded object, which does not count toward the limit in bytes.
+const MAX_DECODED_ENTRIES: usize = 256;
+/// The size of the largest row that is packed.
+const MAX_PACKED_BYTES: usize = 2 << 10;
+/// The maximum memory of [`Tier::New`].
+const MAX_NEW_BYTES: u64 = 4 << 20;
+/// The number of keys with pending work for which memory stays allocated after a burst.
+const RESERVED_PENDING_ENTRIES: usize = 256;
 /// The size from which an encoding is copied only if it may be part of a larger buffer.
 const LARGE_OBJECT_BYTES: usize = 16 << 10;
 /// The size from which an encoding fills so much of the allocator's pages that moving it would free nothing.
@@ -49,44 +69,150 @@ const MAX_MOVED_BYTES: usize = 64 << 10;
 /// The inverse of the share of the working set that is reserved for entries on probation.
 const PROBATION_DIVISOR: u64 = 10;
 
+#[allow(clippy::disallowed_types, reason = "never iterated, so its order is not observable")]
+type Table<K, V> = std::collections::HashMap<K, V, FixedState>;
+
+/// A key that is being loaded, has a staged write, or was loaded or became durable in this step.
 #[derive(Debug)]
-enum CacheEntry {
+enum PendingEntry {
     Loading { first: KeyOp, others: Vec<KeyOp> },
-    Loaded(LoadedEntry),
+    Loaded { cached: CachedObject, usage: Usage },
+}
+
+/// The way in which a key was used, in ascending order of its claim to the working set.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Usage {
+    Background,
+    FoundNoValue,
+    FoundValue,
+}
+
+impl Usage {
+    fn new(cached: &CachedObject, is_foreground: bool) -> Self {
+        match is_foreground {
+            // The proposer of a strict key stages its write, and then finds that value when it votes.
+            true if cached.staged.is_none() && cached.object.has_value() => Self::FoundValue,
+            true => Self::FoundNoValue,
+            false => Self::Background,
+        }
+    }
+}
+
+/// A seeded hash of a key and its namespace. Keys with the same ID replace each other in the working set.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+struct EntryId(u64);
+
+/// An entry of the working set.
+#[derive(Debug)]
+struct Entry {
+    row: Row,
+    tier: Tier,
+    /// The position in the tier's eviction queue.
+    turn: u64,
+    /// The result of [`memory_of`] when the key last had no staged write.
+    bytes: u32,
+    /// Whether a foreground operation has used the entry since it last entered an eviction queue.
+    is_used: bool,
 }
 
 #[derive(Debug)]
-struct LoadedEntry {
+enum Row {
+    /// A row of [`Namespace::Data`]. `buffer` holds the key, followed by the encoded object.
+    Packed {
+        buffer: Bytes,
+        key_len: u32,
+        decoded: Option<Box<CachedObject>>,
+    },
+    Unpacked(Box<UnpackedRow>),
+}
+
+#[derive(Debug)]
+struct UnpackedRow {
+    hashed_key: HashedKey,
     cached: CachedObject,
-    /// The entry's place in the working set, if it has one. It is kept while a write is staged.
-    slot: Option<Slot>,
-    /// Whether a foreground operation has used the entry since it was loaded or last entered the eviction queue.
-    is_used: bool,
-    /// Whether the key is in [`ObjectCache::attached`].
+    /// Whether the entry is in [`WorkingSet::attached`].
     is_attached: bool,
 }
 
-#[derive(Clone, Copy, Debug)]
+impl Row {
+    fn attached(hashed_key: HashedKey, cached: CachedObject) -> Self {
+        Self::Unpacked(Box::new(UnpackedRow { hashed_key, cached, is_attached: true }))
+    }
+
+    fn has_key(&self, hashed_key: &HashedKey) -> bool {
+        match self {
+            Self::Packed { buffer, key_len, .. } => {
+                hashed_key.namespace == Namespace::Data
+                    && buffer[..*key_len as usize] == hashed_key.key.as_bytes()[..]
+            }
+            Self::Unpacked(row) => row.hashed_key == *hashed_key,
+        }
+    }
+
+    fn stored(&self) -> &[u8] {
+        match self {
+            Self::Packed { buffer, key_len, .. } => &buffer[*key_len as usize..],
+            Self::Unpacked(row) => &row.cached.stored,
+        }
+    }
+
+    fn decoded(&self) -> Option<&CachedObject> {
+        match self {
+            Self::Packed { decoded, .. } => decoded.as_deref(),
+            Self::Unpacked(row) => Some(&row.cached),
+        }
+    }
+
+    /// Moves the row and its key to new allocations that hold nothing else, and packs the row if it is small.
+    fn reallocate(&mut self) {
+        match self {
+            Self::Packed { buffer, decoded, .. } => {
+                *buffer = Bytes::copy_from_slice(buffer);
+                *decoded = None;
+            }
+            // The row is attached again once it is durable.
+            Self::Unpacked(row) if row.cached.staged.is_some() => {}
+            Self::Unpacked(row) if can_pack(&row.hashed_key, &row.cached) => {
+                let key = row.hashed_key.key.as_bytes();
+                let key_len = key.len() as u32;
+                let buffer = Bytes::from([&key[..], &row.cached.stored[..]].concat());
+                *self = Self::Packed { buffer, key_len, decoded: None };
+            }
+            Self::Unpacked(row) => {
+                let hashed_key = HashedKey { key: row.hashed_key.key.detached(), ..row.hashed_key };
+                let mut moved =
+                    UnpackedRow { hashed_key, cached: row.cached.clone(), is_attached: row.is_attached };
+                detach(&mut moved.cached);
+                *self = Self::Unpacked(Box::new(moved));
+            }
+        }
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Tier {
+    /// No foreground operation has found a value in the key.
+    New,
     Probation,
     Protected,
 }
 
-#[derive(Clone, Copy, Debug)]
-struct Slot {
-    tier: Tier,
-    /// The position in the tier's eviction queue.
-    turn: u64,
-    /// The memory that the entry used when it last had no staged write.
-    bytes: u64,
+impl Tier {
+    /// Returns the most memory that the tier may use in a working set of `max_bytes`.
+    fn limit(self, max_bytes: u64) -> u64 {
+        match self {
+            Self::New => MAX_NEW_BYTES.min(max_bytes / PROBATION_DIVISOR),
+            Self::Probation | Self::Protected => max_bytes,
+        }
+    }
 }
 
 /// The eviction queue of one [`Tier`].
 #[derive(Debug, Default)]
 struct Queue {
-    /// The keys, by their [`Slot::turn`].
-    keys: BTreeMap<u64, HashedKey>,
-    /// The sum of their [`Slot::bytes`].
+    /// The entries, by their [`Entry::turn`].
+    ids: BTreeMap<u64, EntryId>,
+    /// The sum of their [`Entry::bytes`].
     bytes: u64,
 }
 
@@ -99,79 +225,273 @@ struct Ghosts {
 
 impl Ghosts {
     /// Returns the key's place and fingerprint, or `None` if the table is empty.
-    fn locate(&self, hashed_key: &HashedKey) -> Option<(usize, u32)> {
+    fn locate(&self, EntryId(hash): EntryId) -> Option<(usize, u32)> {
         let count = std::num::NonZeroU64::new(self.fingerprints.len() as u64)?;
-        // All keys of a key group have the same `KeyHash`.
-        let hash = xxh3_64(hashed_key.key.as_bytes());
         Some(((hash % count) as usize, (hash >> 32) as u32 | 1))
     }
 
-    fn contains(&self, hashed_key: &HashedKey) -> bool {
-        self.locate(hashed_key).is_some_and(|(place, fingerprint)| self.fingerprints[place] == fingerprint)
+    fn contains(&self, id: EntryId) -> bool {
+        self.locate(id).is_some_and(|(place, fingerprint)| self.fingerprints[place] == fingerprint)
     }
 
     /// Adds a key in the place of an earlier one. `entries` is the number of keys in the working set.
-    fn insert(&mut self, hashed_key: &HashedKey, entries: usize) {
+    fn insert(&mut self, id: EntryId, entries: usize) {
         if !(entries / 2..=2 * entries).contains(&self.fingerprints.len()) {
             self.fingerprints = vec![0; entries];
         }
-        if let Some((place, fingerprint)) = self.locate(hashed_key) {
+        if let Some((place, fingerprint)) = self.locate(id) {
             self.fingerprints[place] = fingerprint;
         }
     }
 }
 
-/// The entries are boxed because most of a table's buckets can be empty.
-#[allow(clippy::disallowed_types, reason = "never iterated, so its order is not observable")]
-type Table = std::collections::HashMap<HashedKey, Box<CacheEntry>, FixedState>;
-
 /// A hash map that grows and shrinks in small steps.
 #[derive(Debug)]
 struct Entries {
-    tables: Vec<Table>,
+    tables: Vec<Table<EntryId, Entry>>,
 }
 
 impl Entries {
-    fn new(seed: u64) -> Self {
-        let tables = (0..TABLES).map(|_| Table::with_hasher(FixedState::with_seed(seed))).collect();
-        Self { tables }
+    fn new() -> Self {
+        Self { tables: (0..TABLES).map(|_| Table::default()).collect() }
     }
 
-    const fn table_of(hashed_key: &HashedKey) -> usize {
-        // The highest bits of the hash select the shard.
-        hashed_key.hash.0 as usize % TABLES
+    const fn table_of(id: EntryId) -> usize {
+        id.0 as usize % TABLES
     }
 
-    fn get(&self, hashed_key: &HashedKey) -> Option<&CacheEntry> {
-        self.tables[Self::table_of(hashed_key)].get(hashed_key).map(Box::as_ref)
+    fn get(&self, id: EntryId) -> Option<&Entry> {
+        self.tables[Self::table_of(id)].get(&id)
     }
 
-    fn get_mut(&mut self, hashed_key: &HashedKey) -> Option<&mut CacheEntry> {
-        let table = Self::table_of(hashed_key);
-        self.tables[table].get_mut(hashed_key).map(Box::as_mut)
+    fn get_mut(&mut self, id: EntryId) -> Option<&mut Entry> {
+        self.tables[Self::table_of(id)].get_mut(&id)
     }
 
-    fn insert(&mut self, hashed_key: HashedKey, entry: Box<CacheEntry>) {
-        let table = Self::table_of(&hashed_key);
-        let replaced = self.tables[table].insert(hashed_key, entry);
+    fn insert(&mut self, id: EntryId, entry: Entry) {
+        let replaced = self.tables[Self::table_of(id)].insert(id, entry);
         debug_assert!(replaced.is_none(), "the key already had an entry");
     }
 
-    fn remove(&mut self, hashed_key: &HashedKey) -> Option<Box<CacheEntry>> {
-        let table = Self::table_of(hashed_key);
-        let table = &mut self.tables[table];
-        let entry = table.remove(hashed_key);
+    fn remove(&mut self, id: EntryId) -> Option<Entry> {
+        let table = &mut self.tables[Self::table_of(id)];
+        let entry = table.remove(&id);
         // Nothing accounts for the empty buckets that remain when large objects replace many small ones.
-        if table.capacity() > 8 * (table.len() + 2) {
-            table.shrink_to(2 * table.len());
+        if table.capacity() > 4 * (table.len() + 2) {
+            table.shrink_to(table.len());
         }
         entry
     }
 }
 
+/// The rows that stay cached without pending work. Any of them can be evicted at the end of a step.
+#[derive(Debug)]
+struct WorkingSet {
+    seed: u64,
+    entries: Entries,
+    /// The entries that still need [`Row::reallocate`], oldest first.
+    attached: VecDeque<EntryId>,
+    /// The packed rows that were decoded, oldest first.
+    decoded: VecDeque<EntryId>,
+    /// The queue of each [`Tier`]. Together, they have each entry once.
+    queues: [Queue; 3],
+    ghosts: Ghosts,
+    next_turn: u64,
+}
+
+impl WorkingSet {
+    fn new(seed: u64) -> Self {
+        Self {
+            seed,
+            entries: Entries::new(),
+            attached: VecDeque::new(),
+            decoded: VecDeque::new(),
+            queues: Default::default(),
+            ghosts: Ghosts::default(),
+            next_turn: 0,
+        }
+    }
+
+    fn bytes(&self) -> u64 {
+        self.queues.iter().map(|queue| queue.bytes).sum()
+    }
+
+    fn len(&self) -> usize {
+        self.queues.iter().map(|queue| queue.ids.len()).sum()
+    }
+
+    fn id_of(&self, hashed_key: &HashedKey) -> EntryId {
+        let seed = match hashed_key.namespace {
+            Namespace::Data => self.seed,
+            Namespace::Hints(target) => !self.seed ^ target.0,
+        };
+        // All keys of a key group have the same `KeyHash`.
+        EntryId(xxh3_64_with_seed(hashed_key.key.as_bytes(), seed))
+    }
+
+    fn row(&self, hashed_key: &HashedKey) -> Option<&Row> {
+        self.entries.get(self.id_of(hashed_key)).map(|entry| &entry.row).filter(|row| row.has_key(hashed_key))
+    }
+
+    /// Decodes a key's row for an operation, and records the use. Returns `false` if the row must be loaded.
+    fn open(&mut self, hashed_key: &HashedKey, is_foreground: bool) -> bool {
+        let id = self.id_of(hashed_key);
+        let Some(entry) = self.entries.get_mut(id).filter(|entry| entry.row.has_key(hashed_key)) else {
+            return false;
+        };
+        if let Row::Packed { buffer, key_len, decoded } = &mut entry.row
+            && decoded.is_none()
+        {
+            *decoded = decode_cached(buffer.slice(*key_len as usize..)).ok().map(Box::new);
+            self.decoded.push_back(id);
+        }
+        let Some(usage) = entry.row.decoded().map(|cached| Usage::new(cached, is_foreground)) else {
+            // The load finds out whether the row is also corrupt on disk.
+            self.remove(id);
+            return false;
+        };
+        entry.is_used |= is_foreground;
+        if entry.tier == Tier::New
+            && usage == Usage::FoundValue
+            && let Some(entry) = self.remove(id)
+        {
+            self.enqueue(id, entry.row, self.admission_tier(id), entry.bytes);
+        }
+        true
+    }
+
+    /// Returns the tier for a key in which an operation has found a value.
+    fn admission_tier(&self, id: EntryId) -> Tier {
+        if self.ghosts.contains(id) { Tier::Protected } else { Tier::Probation }
+    }
+
+    /// Frees the state that `staged` replaces if it is not packed, because it may be large or part of a message.
+    fn release_replaced(&mut self, hashed_key: &HashedKey, staged: &CachedObject) {
+        let id = self.id_of(hashed_key);
+        if let Some(Entry { row: Row::Unpacked(row), .. }) = self.entries.get_mut(id)
+            && row.hashed_key == *hashed_key
+        {
+            row.cached.clone_from(staged);
+        }
+    }
+
+    /// Adds, updates or removes the entry of a key whose pending work has ended.
+    fn settle(&mut self, hashed_key: HashedKey, cached: CachedObject, usage: Usage, max_bytes: u64) {
+        debug_assert!(cached.staged.is_none());
+        let id = self.id_of(&hashed_key);
+        let bytes = memory_of(&hashed_key, &cached);
+        let current =
+            self.entries.get(id).filter(|entry| entry.row.has_key(&hashed_key)).map(|entry| entry.tier);
+        let tier = match (usage, current) {
+            (Usage::Background, _) if cached.stored.is_empty() => None,
+            (Usage::FoundNoValue, None) => Some(Tier::New),
+            (Usage::FoundValue, None | Some(Tier::New)) => Some(self.admission_tier(id)),
+            _ => current,
+        };
+        let Some(tier) = tier.filter(|tier| u64::from(bytes) <= tier.limit(max_bytes)) else {
+            self.remove(id);
+            return;
+        };
+        let Some(entry) = self.entries.get_mut(id).filter(|_| current == Some(tier)) else {
+            self.remove(id);
+            self.attached.push_back(id);
+            return self.enqueue(id, Row::attached(hashed_key, cached), tier, bytes);
+        };
+        let queue = &mut self.queues[tier as usize];
+        queue.bytes = queue.bytes + u64::from(bytes) - u64::from(entry.bytes);
+        entry.bytes = bytes;
+        entry.is_used |= usage != Usage::Background;
+        if let Row::Unpacked(row) = &mut entry.row
+            && row.is_attached
+        {
+            row.cached = cached;
+        } else {
+            entry.row = Row::attached(hashed_key, cached);
+            self.attached.push_back(id);
+        }
+    }
+
+    /// Reduces all but the most recently changed or decoded entries to the memory for which they are counted.
+    fn compact(&mut self) {
+        while self.attached.len() > MAX_ATTACHED_ENTRIES
+            && let Some(id) = self.attached.pop_front()
+        {
+            if let Some(entry) = self.entries.get_mut(id)
+                && let Row::Unpacked(row) = &mut entry.row
+                && std::mem::take(&mut row.is_attached)
+            {
+                entry.row.reallocate();
+            }
+        }
+        while self.decoded.len() > MAX_DECODED_ENTRIES
+            && let Some(id) = self.decoded.pop_front()
+        {
+            if let Some(Entry { row: Row::Packed { decoded, .. }, .. }) = self.entries.get_mut(id) {
+                *decoded = None;
+            }
+        }
+    }
+
+    /// Evicts the oldest entries. Those that have been used since their last turn are protected for another one instead.
+    fn shrink_to(&mut self, max_bytes: u64) {
+        let mut skips_left = MAX_SKIPPED_ENTRIES;
+        while let Some(tier) = self.tier_to_shrink(max_bytes) {
+            let Some((_, &id)) = self.queues[tier as usize].ids.first_key_value() else {
+                return debug_panic!("an empty queue has a size");
+            };
+            let Some(mut entry) = self.remove(id) else {
+                return debug_panic!("a key of the working set has no entry");
+            };
+            if skips_left > 0 && entry.is_used && tier != Tier::New {
+                skips_left -= 1;
+                // An entry that outlives its neighbors would keep the allocator from reusing their page for other sizes.
+                if entry.row.stored().len() < MAX_MOVED_BYTES {
+                    entry.row.reallocate();
+                }
+                self.enqueue(id, entry.row, Tier::Protected, entry.bytes);
+                continue;
+            }
+            skips_left += 1;
+            if tier == Tier::Probation {
+                self.ghosts.insert(id, self.len());
+            }
+        }
+        debug_assert!(self.queues.iter().all(|queue| queue.ids.is_empty() == (queue.bytes == 0)));
+    }
+
+    fn tier_to_shrink(&self, max_bytes: u64) -> Option<Tier> {
+        let [new, probation, _] = &self.queues;
+        if new.bytes > Tier::New.limit(max_bytes) {
+            return Some(Tier::New);
+        }
+        let tier =
+            if probation.bytes > max_bytes / PROBATION_DIVISOR { Tier::Probation } else { Tier::Protected };
+        (self.bytes() > max_bytes).then_some(tier)
+    }
+
+    /// Adds an entry at the end of a queue.
+    fn enqueue(&mut self, id: EntryId, row: Row, tier: Tier, bytes: u32) {
+        self.next_turn += 1;
+        self.entries.insert(id, Entry { row, tier, turn: self.next_turn, bytes, is_used: false });
+        let queue = &mut self.queues[tier as usize];
+        queue.ids.insert(self.next_turn, id);
+        queue.bytes += u64::from(bytes);
+    }
+
+    fn remove(&mut self, id: EntryId) -> Option<Entry> {
+        let entry = self.entries.remove(id)?;
+        let queue = &mut self.queues[entry.tier as usize];
+        queue.ids.remove(&entry.turn);
+        queue.bytes -= u64::from(entry.bytes);
+        Some(entry)
+    }
+}
+
 #[derive(Debug)]
 pub(super) struct ObjectCache {
-    entries: Entries,
+    /// The keys with pending work. Their rows in `working_set` may be outdated, and only keep their turn.
+    pending: Table<HashedKey, PendingEntry>,
+    working_set: WorkingSet,
     /// The rows being loaded and their start times, by load ID.
     loads: BTreeMap<u64, (HashedKey, Instant)>,
     /// The number of operations that are waiting for their key's row to be read from disk into the object
@@ -182,39 +502,26 @@ pub(super) struct ObjectCache {
     next_load: u64,
     /// The keys that were loaded or became durable in this step.
     unsettled: Vec<HashedKey>,
-    /// The keys whose entries still need [`detach`], oldest first.
-    attached: VecDeque<HashedKey>,
-    /// The queue of each [`Tier`]. Together, they have each key of the working set once.
-    queues: [Queue; 2],
-    ghosts: Ghosts,
-    next_turn: u64,
 }
 
 impl ObjectCache {
     /// Creates an empty cache. `seed` must be secret, or an attacker could choose keys whose hashes collide.
     pub(super) fn new(seed: u64) -> Self {
         Self {
-            entries: Entries::new(seed),
+            pending: Table::with_hasher(FixedState::with_seed(seed)),
+            working_set: WorkingSet::new(seed),
             loads: BTreeMap::new(),
             queued: 0,
             queued_writes: 0,
             queued_bytes: 0,
             next_load: 0,
             unsettled: Vec::new(),
-            attached: VecDeque::new(),
-            queues: Default::default(),
-            ghosts: Ghosts::default(),
-            next_turn: 0,
         }
     }
 
     /// Returns the estimated memory of the working set, in bytes.
-    pub(super) const fn bytes(&self) -> u64 {
-        self.queues[0].bytes + self.queues[1].bytes
-    }
-
-    fn working_set_len(&self) -> usize {
-        self.queues.iter().map(|queue| queue.keys.len()).sum()
+    pub(super) fn bytes(&self) -> u64 {
+        self.working_set.bytes()
     }
 
     /// Returns the number of operations that are waiting for a row to be loaded.
@@ -239,21 +546,28 @@ impl ObjectCache {
         hashed_key: &HashedKey,
         operation: KeyOp,
     ) -> Result<KeyOp, Option<u64>> {
-        if let Some(CacheEntry::Loaded(entry)) = self.entries.get_mut(hashed_key) {
-            entry.is_used |= operation.is_foreground();
+        let is_cached = match self.pending.get_mut(hashed_key) {
+            Some(PendingEntry::Loaded { cached, usage }) => {
+                *usage = Usage::new(cached, operation.is_foreground()).max(*usage);
+                true
+            }
+            Some(PendingEntry::Loading { .. }) => false,
+            None => self.working_set.open(hashed_key, operation.is_foreground()),
+        };
+        if is_cached {
             return Ok(operation);
         }
         self.queued += 1;
         self.queued_writes += usize::from(operation.bytes() > 0);
         self.queued_bytes += operation.bytes();
-        match self.entries.get_mut(hashed_key) {
-            Some(CacheEntry::Loading { others, .. }) => {
+        match self.pending.get_mut(hashed_key) {
+            Some(PendingEntry::Loading { others, .. }) => {
                 others.push(operation);
                 Err(None)
             }
             _ => {
-                let entry = CacheEntry::Loading { first: operation, others: Vec::new() };
-                self.entries.insert(hashed_key.clone(), Box::new(entry));
+                let entry = PendingEntry::Loading { first: operation, others: Vec::new() };
+                self.pending.insert(hashed_key.clone(), entry);
                 self.next_load += 1;
                 self.loads.insert(self.next_load, (hashed_key.clone(), now));
                 Err(Some(self.next_load))
@@ -265,8 +579,8 @@ impl ObjectCache {
     /// start time and the queued operations.
     pub(super) fn finish_load(&mut self, load: u64) -> Option<(HashedKey, Instant, KeyOp, Vec<KeyOp>)> {
         let (hashed_key, started_at) = self.loads.remove(&load)?;
-        match self.entries.remove(&hashed_key).map(|entry| *entry) {
-            Some(CacheEntry::Loading { first, others }) => {
+        match self.pending.remove(&hashed_key) {
+            Some(PendingEntry::Loading { first, others }) => {
                 self.queued -= 1 + others.len();
                 let bytes = || std::iter::once(&first).chain(&others).map(KeyOp::bytes);
                 self.queued_writes -= bytes().filter(|bytes| *bytes > 0).count();
@@ -287,7 +601,7 @@ impl ObjectCache {
 
     /// Returns `true` if the key is neither cached nor being loaded.
     pub(super) fn is_absent(&self, hashed_key: &HashedKey) -> bool {
-        self.entries.get(hashed_key).is_none()
+        !self.pending.contains_key(hashed_key) && self.working_set.row(hashed_key).is_none()
     }
 
     /// Returns `true` if a hinted-handoff row is being read from disk, in which case a hint may be about to
@@ -296,38 +610,56 @@ impl ObjectCache {
         self.loads.values().any(|(hashed_key, _)| matches!(hashed_key.namespace, Namespace::Hints(_)))
     }
 
+    /// Returns the newest state of a key that is staged, or on which an operation has run in this step. For other keys, `None`
+    /// does not mean that the key [is absent](Self::is_absent).
     pub(super) fn cached(&self, hashed_key: &HashedKey) -> Option<&CachedObject> {
-        match self.entries.get(hashed_key) {
-            Some(CacheEntry::Loaded(entry)) => Some(&entry.cached),
-            _ => None,
+        match self.pending.get(hashed_key) {
+            Some(PendingEntry::Loaded { cached, .. }) => Some(cached),
+            Some(PendingEntry::Loading { .. }) => None,
+            None => self.working_set.row(hashed_key)?.decoded(),
+        }
+    }
+
+    /// Makes a packed row available to [`Self::cached`] for the rest of this step.
+    pub(super) fn decode(&mut self, hashed_key: &HashedKey) {
+        self.working_set.open(hashed_key, false);
+    }
+
+    /// Returns the newest encoding of any cached key.
+    pub(super) fn stored(&self, hashed_key: &HashedKey) -> Option<&[u8]> {
+        match self.pending.get(hashed_key) {
+            Some(PendingEntry::Loaded { cached, .. }) => Some(&cached.stored[..]),
+            Some(PendingEntry::Loading { .. }) => None,
+            None => self.working_set.row(hashed_key).map(Row::stored),
         }
     }
 
     /// Adds the stored state of a key that has no entry. `is_used` is set if it was read for a foreground operation.
     pub(super) fn insert(&mut self, hashed_key: &HashedKey, cached: CachedObject, is_used: bool) {
-        let entry = LoadedEntry { cached, slot: None, is_used, is_attached: false };
-        self.entries.insert(hashed_key.clone(), Box::new(CacheEntry::Loaded(entry)));
+        debug_assert!(self.is_absent(hashed_key), "the key already has an entry");
+        let usage = Usage::new(&cached, is_used);
+        self.pending.insert(hashed_key.clone(), PendingEntry::Loaded { cached, usage });
         self.unsettled.push(hashed_key.clone());
     }
 
     /// Replaces a key's state with a staged one, which cannot be evicted until [`Self::mark_durable`] is called.
     pub(super) fn stage(&mut self, hashed_key: &HashedKey, cached: CachedObject) {
         debug_assert!(cached.staged.is_some());
-        match self.entries.get_mut(hashed_key) {
-            Some(CacheEntry::Loaded(entry)) => {
-                // Keys that expire would otherwise fill the cache with their removed rows.
-                entry.is_used &= !cached.stored.is_empty();
-                entry.cached = cached;
-            }
-            _ => self.insert(hashed_key, cached, false),
-        }
+        self.working_set.release_replaced(hashed_key, &cached);
+        let usage = match self.pending.get(hashed_key) {
+            // Keys that expire would otherwise fill the cache with their removed rows.
+            Some(PendingEntry::Loaded { usage, .. }) if !cached.stored.is_empty() => *usage,
+            _ => Usage::Background,
+        };
+        let replaced = self.pending.insert(hashed_key.clone(), PendingEntry::Loaded { cached, usage });
+        debug_assert!(!matches!(replaced, Some(PendingEntry::Loading { .. })), "the key is being loaded");
     }
 
     /// Makes a key's entry evictable once write batch `sequence` is durable, unless a later write to the key is
     /// still pending.
     pub(super) fn mark_durable(&mut self, hashed_key: HashedKey, sequence: BatchSeq) {
-        if let Some(CacheEntry::Loaded(entry)) = self.entries.get_mut(&hashed_key)
-            && entry.cached.staged.take_if(|(staged, _)| *staged <= sequence).is_some()
+        if let Some(PendingEntry::Loaded { cached, .. }) = self.pending.get_mut(&hashed_key)
+            && cached.staged.take_if(|(staged, _)| *staged <= sequence).is_some()
         {
             self.unsettled.push(hashed_key);
         }
@@ -339,123 +671,48 @@ impl ObjectCache {
     /// rest of it.
     pub(super) fn evict(&mut self, max_bytes: u64) {
         let max_bytes = max_bytes.max(self.bytes().saturating_sub(MAX_SHRINK_BYTES));
-        let mut unsettled = std::mem::take(&mut self.unsettled);
-        for hashed_key in unsettled.drain(..) {
-            self.settle(&hashed_key, max_bytes);
-        }
-        self.unsettled = unsettled;
-        while self.attached.len() > MAX_ATTACHED_ENTRIES
-            && let Some(hashed_key) = self.attached.pop_front()
-        {
-            // A staged entry joins the queue again once it is durable.
-            if let Some(CacheEntry::Loaded(entry)) = self.entries.get_mut(&hashed_key)
-                && std::mem::take(&mut entry.is_attached)
-                && entry.cached.staged.is_none()
+        for hashed_key in self.unsettled.drain(..) {
+            if let Some(PendingEntry::Loaded { cached, .. }) = self.pending.get(&hashed_key)
+                && cached.staged.is_none()
+                && let Some(PendingEntry::Loaded { cached, usage }) = self.pending.remove(&hashed_key)
             {
-                detach(&mut entry.cached);
+                self.working_set.settle(hashed_key, cached, usage, max_bytes);
             }
         }
-        self.shrink_to(max_bytes);
+        let needed = self.pending.len() + RESERVED_PENDING_ENTRIES;
+        if self.pending.capacity() > 8 * needed {
+            self.pending.shrink_to(2 * needed);
+        }
+        self.working_set.compact();
+        self.working_set.shrink_to(max_bytes);
         self.check_invariants();
-    }
-
-    /// Evicts the oldest entries. Those that have been used since their last turn are protected for another one instead.
-    fn shrink_to(&mut self, max_bytes: u64) {
-        let mut skips_left = MAX_SKIPPED_ENTRIES;
-        while self.bytes() > max_bytes {
-            let [probation, protected] = &mut self.queues;
-            let queue = if probation.bytes > max_bytes / PROBATION_DIVISOR { probation } else { protected };
-            let Some((_, hashed_key)) = queue.keys.pop_first() else {
-                return debug_panic!("an empty queue has a size");
-            };
-            let Some(CacheEntry::Loaded(entry)) = self.entries.get_mut(&hashed_key) else {
-                return debug_panic!("a key of the working set has no entry");
-            };
-            let Some(slot) = entry.slot.take() else {
-                return debug_panic!("a key of the working set has no slot");
-            };
-            queue.bytes -= slot.bytes;
-            let is_staged = entry.cached.staged.is_some();
-            if skips_left > 0 && entry.is_used {
-                skips_left -= 1;
-                // An entry that outlives its neighbors would keep the allocator from reusing their page for other sizes.
-                if !is_staged && entry.cached.stored.len() < MAX_MOVED_BYTES {
-                    detach(&mut entry.cached);
-                }
-                self.enqueue(&hashed_key, Tier::Protected, slot.bytes);
-                continue;
-            }
-            skips_left += 1;
-            if !is_staged {
-                self.entries.remove(&hashed_key);
-            }
-            if let Tier::Probation = slot.tier {
-                self.ghosts.insert(&hashed_key, self.working_set_len());
-            }
-        }
-    }
-
-    /// Adds an entry that has no slot to the end of a queue. Moves it and its key, which may be part of a message, to new
-    /// allocations.
-    fn enqueue(&mut self, hashed_key: &HashedKey, tier: Tier, bytes: u64) {
-        let Some(CacheEntry::Loaded(entry)) = self.entries.remove(hashed_key).map(|entry| *entry) else {
-            return debug_panic!("the key is not loaded");
-        };
-        debug_assert!(entry.slot.is_none());
-        self.next_turn += 1;
-        let entry =
-            LoadedEntry { slot: Some(Slot { tier, turn: self.next_turn, bytes }), is_used: false, ..entry };
-        let detached = HashedKey { key: hashed_key.key.detached(), ..*hashed_key };
-        let queue = &mut self.queues[tier as usize];
-        self.entries.insert(detached.clone(), Box::new(CacheEntry::Loaded(entry)));
-        queue.keys.insert(self.next_turn, detached);
-        queue.bytes += bytes;
-    }
-
-    /// Keeps an entry that has no staged write in the working set, or removes it.
-    fn settle(&mut self, hashed_key: &HashedKey, max_bytes: u64) {
-        let Some(CacheEntry::Loaded(entry)) = self.entries.get_mut(hashed_key) else { return };
-        if entry.cached.staged.is_some() {
-            return;
-        }
-        let bytes = memory_of(hashed_key, &entry.cached);
-        let is_wanted = entry.is_used || (entry.slot.is_some() && !entry.cached.stored.is_empty());
-        if !is_wanted || bytes > max_bytes {
-            if let Some(slot) = entry.slot {
-                let queue = &mut self.queues[slot.tier as usize];
-                queue.bytes -= slot.bytes;
-                queue.keys.remove(&slot.turn);
-            }
-            self.entries.remove(hashed_key);
-            return;
-        }
-        if !std::mem::replace(&mut entry.is_attached, true) {
-            self.attached.push_back(hashed_key.clone());
-        }
-        if let Some(slot) = &mut entry.slot {
-            let queue = &mut self.queues[slot.tier as usize];
-            queue.bytes = queue.bytes + bytes - std::mem::replace(&mut slot.bytes, bytes);
-            return;
-        }
-        let tier = if self.ghosts.contains(hashed_key) { Tier::Protected } else { Tier::Probation };
-        self.enqueue(hashed_key, tier, bytes);
     }
 
     fn check_invariants(&self) {
         debug_assert!(self.loads.len() <= self.queued, "a load has no waiting operation");
         debug_assert!(self.queued_writes <= self.queued);
         debug_assert!(self.queued_writes > 0 || self.queued_bytes == 0);
-        debug_assert!(self.queues.iter().all(|queue| queue.keys.is_empty() == (queue.bytes == 0)));
     }
 }
 
-/// Estimates the memory of an entry after [`detach`], in bytes.
-fn memory_of(hashed_key: &HashedKey, cached: &CachedObject) -> u64 {
+fn can_pack(hashed_key: &HashedKey, cached: &CachedObject) -> bool {
+    hashed_key.namespace == Namespace::Data && cached.stored.len() <= MAX_PACKED_BYTES
+}
+
+/// Estimates the memory of an entry after [`Row::reallocate`], in bytes.
+fn memory_of(hashed_key: &HashedKey, cached: &CachedObject) -> u32 {
     let buffers = hashed_key.key.as_bytes().len() + cached.stored.len();
-    let decoded =
-        cached.object.context().encoded_len() + cached.object.siblings().len() * VERSION_OVERHEAD_BYTES;
+    let object = &cached.object;
+    let decoded = match can_pack(hashed_key, cached) {
+        true => 0,
+        false => {
+            OBJECT_OVERHEAD_BYTES
+                + object.context().encoded_len()
+                + object.siblings().len() * VERSION_OVERHEAD_BYTES
+        }
+    };
     // The allocator rounds sizes up.
-    (ENTRY_OVERHEAD_BYTES + buffers + buffers / 8 + decoded) as u64
+    u32::try_from(ENTRY_OVERHEAD_BYTES + buffers + buffers / 8 + decoded).unwrap_or(u32::MAX)
 }
 
 /// Moves an object's encoding and values into one buffer that holds nothing else.
@@ -506,12 +763,12 @@ mod tests {
 
     /// Returns the memory of `count` entries with values of 1,000 bytes.
     fn room_for(count: u64) -> u64 {
-        count * memory_of(&hashed_key(0), &cached(1_000))
+        count * u64::from(memory_of(&hashed_key(0), &cached(1_000)))
     }
 
     /// Returns a cache whose working set has the keys below `count`.
     fn filled(count: u64) -> ObjectCache {
-        let mut cache = ObjectCache::new(1);
+        let mut cache = ObjectCache::new(0);
         for number in 0..count {
             cache.insert(&hashed_key(number), cached(1_000), true);
         }
@@ -528,7 +785,7 @@ mod tests {
     }
 
     fn entry_count(cache: &ObjectCache) -> usize {
-        cache.entries.tables.iter().map(Table::len).sum()
+        cache.pending.len() + cache.working_set.entries.tables.iter().map(Table::len).sum::<usize>()
     }
 
     #[test]
@@ -616,8 +873,8 @@ mod tests {
     #[test]
     fn entry_that_outlives_neighbors_leaves_its_allocation() {
         let mut cache = filled(1_000);
-        let before = cache.cached(&hashed_key(0)).expect("an entry").stored.clone();
         read(&mut cache, 0..1);
+        let before = cache.cached(&hashed_key(0)).expect("an entry").stored.clone();
         read(&mut cache, 1_000..1_001);
         assert!(before.is_unique() && !cache.is_absent(&hashed_key(0)));
     }
@@ -644,7 +901,7 @@ mod tests {
             cache.stage(&hashed_key(1), staged(cached, sequence));
             cache.mark_durable(hashed_key(1), BatchSeq(sequence));
             cache.evict(room_for(100));
-            (cache.working_set_len(), cache.bytes())
+            (cache.working_set.len(), cache.bytes())
         };
         for sequence in 1..10 {
             assert!(write(cached(9_000), 2 * sequence).1 > room_for(2) + 8_000);
@@ -678,19 +935,53 @@ mod tests {
             use_key(&mut cache, number);
         }
         cache.evict(room_for(999));
-        assert_eq!((entry_count(&cache), cache.next_turn), (999, 1_000 + MAX_SKIPPED_ENTRIES as u64));
+        assert_eq!(
+            (entry_count(&cache), cache.working_set.next_turn),
+            (999, 1_000 + MAX_SKIPPED_ENTRIES as u64)
+        );
     }
 
     #[test]
     fn tables_share_entries_evenly_and_shrink_in_steps() {
         let mut cache = filled(20 * TABLES as u64);
-        assert!(cache.entries.tables.iter().all(|table| table.len() < 100));
+        assert!(cache.working_set.entries.tables.iter().all(|table| table.len() < 100));
         cache.evict(0);
         assert!(cache.bytes() + MAX_SHRINK_BYTES + room_for(1) > room_for(20 * TABLES as u64), "a long step");
         for _ in 0..2 {
             cache.evict(0);
         }
-        assert!(cache.entries.tables.iter().all(|table| table.capacity() <= 16));
+        assert!(cache.working_set.entries.tables.iter().all(|table| table.capacity() <= 16));
+    }
+
+    #[test]
+    fn only_large_and_recently_used_rows_stay_decoded() {
+        let mut cache = ObjectCache::new(1);
+        cache.insert(&hashed_key(1_000), cached(MAX_PACKED_BYTES), true);
+        assert_eq!([read(&mut cache, 0..900), read(&mut cache, 0..900)], [900, 0]);
+        let decoded = (0..900).filter(|number| cache.cached(&hashed_key(*number)).is_some()).count();
+        assert_eq!(decoded, MAX_ATTACHED_ENTRIES + MAX_DECODED_ENTRIES);
+        assert!(cache.cached(&hashed_key(1_000)).is_some());
+    }
+
+    #[test]
+    fn background_write_replaces_packed_row() {
+        let mut cache = filled(100);
+        let new = cached(10);
+        cache.stage(&hashed_key(0), staged(new.clone(), 1));
+        assert_eq!(cache.stored(&hashed_key(0)), Some(&new.stored[..]));
+        cache.mark_durable(hashed_key(0), BatchSeq(1));
+        read(&mut cache, 100..200);
+        use_key(&mut cache, 0);
+        assert_eq!(cache.cached(&hashed_key(0)).expect("an entry").object, new.object);
+    }
+
+    #[test]
+    fn row_of_other_key_with_same_id_is_not_returned() {
+        let mut set = filled(100).working_set;
+        let entry = set.remove(set.id_of(&hashed_key(0))).expect("an entry");
+        let other = hashed_key(100);
+        set.enqueue(set.id_of(&other), entry.row, entry.tier, entry.bytes);
+        assert!(set.row(&other).is_none() && !set.open(&other, true));
     }
 
     fn use_other_keys(cache: &mut ObjectCache) {
@@ -708,12 +999,12 @@ mod tests {
             let message = Bytes::from([&name.key.as_bytes()[..], &encoded[..]].concat());
             let key_bytes = name.key.as_bytes().len();
             let key = Key::from_bytes(message.slice(..key_bytes)).expect("a key");
-            let received = crate::store::decode_cached(message.slice(key_bytes..)).expect("an object");
+            let received = decode_cached(message.slice(key_bytes..)).expect("an object");
             let mut cache = ObjectCache::new(1);
             cache.insert(&HashedKey { key, ..name }, received, true);
             use_other_keys(&mut cache);
             assert!(message.is_unique());
-            assert_eq!(cache.cached(&hashed_key(1)).expect("an entry").stored, encoded);
+            assert_eq!(cache.stored(&hashed_key(1)), Some(&encoded[..]));
         }
     }
 

@@ -17,12 +17,15 @@ use gramme_step::{
 use gramme_vclock::{Dot, SeenSet};
 use gramme_wire::peer::{PartitionBallots, Priority, ReplicaStatus};
 
+use super::arrivals::Arrivals;
 use super::gc::{is_single_expired_value, last_change};
 use super::merge::min_level;
 use super::{OwnerReport, ShardStore};
 
 /// How long before a partition's next sweep the other owners' reports are kept up to date, in milliseconds.
 const REPORT_LEAD_MS: u64 = 20_000;
+/// The maximum number of gaps in a seen-set that a recovering owner sends to its peers.
+const MAX_RECOVERING_GAPS: usize = 256;
 
 /// A partition's disk ID and change count, which are compared between two times to detect whether any of its
 /// rows changed. If two markers are equal, no row changed between them.
@@ -76,21 +79,25 @@ impl ShardStore {
         cx.commits.wait(sequence, level, CommitWaiter::CacheEntry(hashed_key.clone(), sequence));
     }
 
-    /// Updates a partition's Merkle tree, record and counters for a changed row. Returns the rows to commit
-    /// in the same batch.
+    /// Updates a partition's Merkle tree and counters for a changed row. Returns the leaf's row, which must be committed in
+    /// the same batch as the key and [`Self::next_row`].
     pub(super) fn replace(
         &mut self,
         cx: &mut StepContext,
         hashed_key: &HashedKey,
         (old, new): (RowSummary, RowSummary),
-        new_dots: NewDots,
-    ) -> Option<[BatchOp; 2]> {
+    ) -> Option<BatchOp> {
         let owned = self.partitions.get_mut(&hashed_key.partition)?;
         let count = |entry: RowSummary| u64::from(entry.digest.is_some_and(|digest| digest != Digest::EMPTY));
         cx.stats.keys = cx.stats.keys + count(new) - count(old);
-        let rows = [owned.replace(hashed_key, (old, new)), owned.next_row(new_dots)];
+        let leaf = owned.replace(hashed_key, (old, new));
         self.add_bytes(cx, new.bytes.cast_signed() - old.bytes.cast_signed());
-        Some(rows)
+        Some(leaf)
+    }
+
+    /// Returns the metadata for a batch that changes rows of `partition`.
+    pub(super) fn next_row(&mut self, partition: PartitionId, new_dots: NewDots) -> Option<BatchOp> {
+        self.partitions.get_mut(&partition).map(|entry| entry.next_row(new_dots))
     }
 
     /// Drops the local versions of a key that another replica reports as overwritten, and notifies `writer`
@@ -151,32 +158,42 @@ impl ShardStore {
 
     // Seen-sets and tombstone GC.
 
-    /// Returns a partition's disk ID and the set of writes that it has seen, or `None` if it is not readable
-    /// here.
-    pub fn seen(&self, partition: PartitionId) -> Option<(u64, &SeenSet)> {
-        self.readable(partition).map(|readable| (readable.disk_id(), readable.seen()))
-    }
-
-    /// Starts recording the dots of a partition's new writes, and returns a position from which later
-    /// arrivals can be checked.
+    /// Returns a partition's disk ID and the seen-set to send to a peer, or `None` if it is not readable here.
     ///
-    /// Returns the current position in the log of new dots, or `None` if this node does not own the
-    /// partition.
-    pub fn watch(&mut self, partition: PartitionId) -> Option<usize> {
-        self.owned_mut(partition).map(super::Partition::watch)
+    /// During a recovery, the set grows with the copied rows, and peers request it every few seconds. A large one is
+    /// replaced by the empty set, with which the peer adopts and collects nothing.
+    pub fn seen(&self, partition: PartitionId) -> Option<(u64, &SeenSet)> {
+        static EMPTY: SeenSet = SeenSet::new();
+        let readable = self.readable(partition)?;
+        let is_withheld = readable.is_owned()
+            && readable.is_recovering()
+            && readable.seen().gap_count() > MAX_RECOVERING_GAPS;
+        Some((readable.disk_id(), if is_withheld { &EMPTY } else { readable.seen() }))
     }
 
-    /// Ends one recording of a partition's new dots that `watch` started.
-    pub fn unwatch(&mut self, partition: PartitionId) {
-        if let Some(owned) = self.partitions.get_mut(&partition) {
-            owned.unwatch();
+    /// Starts recording the writes that reach a partition from elsewhere during a full sync from `peer`. Returns `None` if
+    /// this node does not own the partition.
+    pub fn watch(&mut self, partition: PartitionId, peer: NodeId) -> Option<()> {
+        let replaced = self.owned_mut(partition)?.arrivals.insert(peer, Arrivals::default());
+        debug_assert!(replaced.is_none(), "a full sync from this peer is already running");
+        Some(())
+    }
+
+    /// Ends the recording that [`Self::watch`] started.
+    pub fn unwatch(&mut self, partition: PartitionId, peer: NodeId) {
+        if let Some(entry) = self.partitions.get_mut(&partition) {
+            entry.arrivals.remove(&peer);
         }
     }
 
-    /// Returns `true` if any of the given dots reached the partition after recording position `since`, other
-    /// than through anti-entropy with `peer`.
-    pub fn has_new_dots(&self, partition: PartitionId, since: usize, dots: &SeenSet, peer: NodeId) -> bool {
-        self.owned(partition).is_none_or(|owned| owned.has_new_dots(since, dots, peer))
+    pub(super) fn arrivals(&self, partition: PartitionId, peer: NodeId) -> Option<&Arrivals> {
+        self.owned(partition)?.arrivals.get(&peer)
+    }
+
+    /// Returns `true` if any of the given dots may have reached the partition after the full sync from `peer` started,
+    /// other than through anti-entropy with `peer`.
+    pub fn has_new_dots(&self, partition: PartitionId, dots: &SeenSet, peer: NodeId) -> bool {
+        self.arrivals(partition, peer).is_none_or(|arrivals| arrivals.has_any_of(dots))
     }
 
     /// Merges another owner's synced seen-set for a partition into the local one, and raises the partition's promise
@@ -424,14 +441,10 @@ impl ShardStore {
             );
             return;
         }
-        let extra_changes = self.replace(
-            cx,
-            hashed_key,
-            (old.row_summary(&hashed_key.key), RowSummary::default()),
-            NewDots::new(),
-        );
+        let leaf = self.replace(cx, hashed_key, (old.row_summary(&hashed_key.key), RowSummary::default()));
+        let metadata = self.next_row(hashed_key.partition, NewDots::new());
         self.schedule_gc(cx, hashed_key, old, &object, 0);
-        self.remove(cx, hashed_key, old, extra_changes.into_iter().flatten().collect());
+        self.remove(cx, hashed_key, old, leaf.into_iter().chain(metadata).collect());
     }
 }
 

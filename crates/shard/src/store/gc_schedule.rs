@@ -3,7 +3,7 @@
 //! An index of garbage on disk would cost every write an extra row. A queue of keys in memory would limit the
 //! collection rate to its capacity divided by the waiting time. The schedule therefore has one small entry
 //! per leaf, and a scan of the leaf (a *sweep*) finds the keys. Memory depends on the number of leaves, 65,536
-//! by default, and not on the backlog. The scrub at startup rebuilds the entries.
+//! by default, and not on the backlog. After a restart, writes and the scrub rebuild the entries.
 //!
 //! # All owners collect at the same time
 //!
@@ -156,6 +156,11 @@ pub struct RemainingRows {
 }
 
 impl RemainingRows {
+    /// Returns the number of rows that are waiting for tombstone GC.
+    pub const fn pending(&self) -> u64 {
+        self.pending
+    }
+
     /// Records a row that is due but cannot be collected yet.
     pub(super) fn add_blocked(&mut self, row: Blocked) {
         let since_ms = self.blocked.as_ref().map_or(row.since_ms, |other| other.since_ms.min(row.since_ms));

@@ -4,7 +4,7 @@
 //! Replica writes, read repairs, delivered hints and anti-entropy all go through [`ShardStore::merge`], and
 //! this node's own puts go through [`ShardStore::stage_put`]. A version that a partition has seen but no
 //! longer holds was superseded. It is rejected from any sender, and the reply reports it as superseded
-//! (`docs/causality.md`).
+//! (`docs/causality.md`). `page.rs` combines the merges of many new keys into one batch.
 
 use std::sync::Arc;
 
@@ -153,6 +153,23 @@ impl ShardStore {
             !is_superseded
         });
         Some(Accepted { object, received: received.filter(|_| superseded.is_empty()), superseded, has_ended })
+    }
+
+    /// Returns `incoming` if merging it into `old` stores it exactly as it was received, and has no other effect.
+    pub(super) fn accept_verbatim(
+        &self,
+        cx: &StepContext,
+        hashed_key: &HashedKey,
+        old: &CachedObject,
+        incoming: IncomingObject,
+    ) -> Option<Object> {
+        let accepted = self.accept(hashed_key, old, incoming)?;
+        let is_verbatim = !hashed_key.key.is_strict()
+            && accepted.received.as_ref()?.len() as u64 <= limits::MAX_STORED_OBJECT_BYTES
+            && !accepted.object.versions().is_empty()
+            && accepted.merged_with(&old.object).is_none()
+            && cx.has_disk_space_to_replace(&old.object, &accepted.object);
+        is_verbatim.then_some(accepted.object)
     }
 
     /// Returns a predicate for the versions of `incoming` that are superseded on this replica, whose state of the key is
@@ -325,6 +342,51 @@ impl ShardStore {
             && (has_ended || self.check_eligible(hashed_key.partition).is_err())
     }
 
+    /// Updates the state that is derived from a key's object, and adds the object and its index rows or hint totals to
+    /// `changes`. Unless the object is a hint, returns the row of its Merkle leaf (see [`Self::replace`]).
+    pub(super) fn apply_change(
+        &mut self,
+        cx: &mut StepContext,
+        hashed_key: &HashedKey,
+        old: &CachedObject,
+        new: &CachedObject,
+        changes: &mut Vec<BatchOp>,
+    ) -> Option<BatchOp> {
+        let object = &*new.object;
+        let stored = &new.stored;
+        debug_assert!(
+            !object.has_only_patches() || self.may_have_collected_bases(cx, hashed_key, &old.object),
+            "a patch has lost its base"
+        );
+        let digest = new.digest(&hashed_key.key);
+        let entries = (
+            old.row_summary(&hashed_key.key),
+            RowSummary { digest: Some(digest), bytes: stored.len() as u64 },
+        );
+        changes.push(BatchOp::Object { hashed_key: hashed_key.clone(), digest, object: stored.clone() });
+        match hashed_key.namespace {
+            Namespace::Hints(target) => {
+                cx.stats.hints_stored += 1;
+                changes.push(self.hints.replace(target, hashed_key, entries));
+                None
+            }
+            Namespace::Data => {
+                debug_assert!(
+                    self.owned(hashed_key.partition).is_none_or(|owned| {
+                        owned.is_recovering() || object.versions().dots().all(|dot| owned.has_seen(dot))
+                    }),
+                    "a live version is missing from the seen-set"
+                );
+                let leaf = self.replace(cx, hashed_key, entries);
+                self.indexes.on_change(cx, hashed_key, (&old.object, object), changes);
+                self.schedule_gc(cx, hashed_key, old, object, stored.len());
+                self.check_group_size(hashed_key, old);
+                self.check_collection_size(cx, hashed_key, &old.object, object);
+                leaf
+            }
+        }
+    }
+
     /// Submits a key's new object to storage in one batch with its Merkle leaf and partition metadata or, for
     /// a hint, the target's hint totals.
     pub(super) fn stage(
@@ -334,43 +396,18 @@ impl ShardStore {
         update: StagedUpdate<'_>,
     ) -> BatchSeq {
         let StagedUpdate { old, object, stored, new_dots, level, priority } = update;
-        debug_assert!(
-            !object.has_only_patches() || self.may_have_collected_bases(cx, hashed_key, &old.object),
-            "a patch has lost its base"
-        );
         let digest = digest_of(&hashed_key.key, &object);
-        let entries = (
-            old.row_summary(&hashed_key.key),
-            RowSummary { digest: Some(digest), bytes: stored.len() as u64 },
-        );
+        let new = CachedObject { object, stored, digest: Some(digest), staged: None };
         let mut changes = Vec::with_capacity(3);
-        changes.push(BatchOp::Object { hashed_key: hashed_key.clone(), digest, object: stored.clone() });
-        match hashed_key.namespace {
-            Namespace::Hints(target) => {
-                cx.stats.hints_stored += 1;
-                changes.push(self.hints.replace(target, hashed_key, entries));
-            }
-            Namespace::Data => {
-                debug_assert!(
-                    self.owned(hashed_key.partition).is_none_or(|owned| {
-                        owned.is_recovering() || object.versions().dots().all(|dot| owned.has_seen(dot))
-                    }),
-                    "a live version is missing from the seen-set"
-                );
-                changes.extend(self.replace(cx, hashed_key, entries, new_dots).into_iter().flatten());
-                self.indexes.on_change(cx, hashed_key, (&old.object, &object), &mut changes);
-                self.schedule_gc(cx, hashed_key, old, &object, stored.len());
-                self.check_group_size(hashed_key, old);
-                self.check_collection_size(cx, hashed_key, &old.object, &object);
-            }
+        if let Some(leaf) = self.apply_change(cx, hashed_key, old, &new, &mut changes) {
+            changes.push(leaf);
+            changes.extend(self.next_row(hashed_key.partition, new_dots));
         }
         // A state becomes visible only once it reaches the strictest durability among its batches.
         let visible_level =
             old.staged.map_or(level, |(_, staged)| staged.max(level)).max(min_level(hashed_key));
         let sequence = cx.commit(changes, visible_level, priority);
-        let cached =
-            CachedObject { object, stored, digest: Some(digest), staged: Some((sequence, visible_level)) };
-        self.cache.stage(hashed_key, cached);
+        self.cache.stage(hashed_key, CachedObject { staged: Some((sequence, visible_level)), ..new });
         if planted!(WakeAtStage) {
             self.watched.notify(cx, hashed_key.hash);
         }

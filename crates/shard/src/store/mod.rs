@@ -8,6 +8,7 @@
 //! `replica/src/shard.rs` dispatches to the waiting requests. Each shard has one store, for the partitions in
 //! its range of the ring.
 
+mod arrivals;
 mod by_partition;
 mod cache;
 mod delete;
@@ -17,6 +18,7 @@ mod gc_schedule;
 mod hints;
 mod merge;
 mod ownership;
+mod page;
 mod partition;
 mod record;
 mod retired;
@@ -47,6 +49,7 @@ use by_partition::ByPartition;
 use cache::ObjectCache;
 use gc::TombstoneGc;
 use hints::Hints;
+use page::StagedPages;
 use watched::Watched;
 
 pub use delete::ChangeMarker;
@@ -89,6 +92,7 @@ pub struct ShardStore {
     /// The total size of all objects in partitions, in bytes. After a split, this includes estimates.
     bytes: i64,
     cache: ObjectCache,
+    pages: StagedPages,
     watched: Watched,
     pub indexes: ShardIndexes,
     scans: BTreeMap<u64, PendingScan>,
@@ -101,12 +105,14 @@ pub struct ShardStore {
 struct PendingScan {
     scanner: ScanWaiter,
     started_at: Instant,
+    /// The number of point reads that the scan is assumed to cost.
+    reads: u64,
 }
 
 impl PendingScan {
     /// Returns the scan's duration on the scale of a point read, in microseconds.
     const fn latency_us(&self, now: Instant) -> u64 {
-        now.since(self.started_at) / READS_PER_SCAN
+        now.since(self.started_at) / self.reads
     }
 }
 
@@ -147,6 +153,7 @@ impl ShardStore {
             actor_epoch,
             bytes: 0,
             cache: ObjectCache::new(seed),
+            pages: StagedPages::default(),
             watched: Watched::default(),
             indexes,
             scans: BTreeMap::new(),
@@ -264,14 +271,21 @@ impl ShardStore {
         self.cache.queued() + cx.commits.waiter_count() + self.scans.len() >= cx.limits.pending_reads
     }
 
-    /// Returns the newest state of a cached key. A key that was loaded in this step is always cached.
+    /// Returns the newest state of a key that is staged or was loaded in this step. For other keys, it may return `None`.
     pub fn cached(&self, hashed_key: &HashedKey) -> Option<&CachedObject> {
+        self.cache.cached(hashed_key)
+    }
+
+    /// Loads a key for the rest of this step if that needs no disk read, and returns its newest state.
+    pub fn load_if_cached(&mut self, hashed_key: &HashedKey) -> Option<&CachedObject> {
+        self.cache.decode(hashed_key);
         self.cache.cached(hashed_key)
     }
 
     /// Returns `true` if a key's newest state is not durable yet, so that a crash could undo it.
     pub fn is_staged(&self, cx: &StepContext, hashed_key: &HashedKey) -> bool {
         self.cache.cached(hashed_key).is_some_and(|cached| cached.is_staged(cx))
+            || self.pages.contains(hashed_key)
     }
 
     /// Returns the longest disk read since the previous call, including unfinished ones, in microseconds.
@@ -324,6 +338,7 @@ impl ShardStore {
     /// operations that were waiting for them.
     pub fn on_committed(&mut self, cx: &mut StepContext, written: BatchSeq, synced: BatchSeq) {
         cx.on_committed(written, synced);
+        self.release_durable_pages(cx);
         while let Some(waiter) = cx.commits.next_ready() {
             match waiter {
                 CommitWaiter::Read(reader, hashed_key, snapshot) => {
@@ -351,7 +366,7 @@ impl ShardStore {
     /// Evicts unused objects that exceed the object cache's limit, after the shard has finished handling an
     /// input.
     pub fn end_step(&mut self, cx: &mut StepContext) {
-        self.cache.evict(cx.limits.cache_bytes.saturating_add(cx.spare_memory_bytes));
+        self.cache.evict(cx.cache_memory_bytes().saturating_sub(cx.stats.catch_up_memory_bytes));
         cx.stats.object_cache_bytes = self.cache.bytes();
         let count_all = || {
             let readable = self.partitions.values().filter(|entry| entry.role() != Role::Dropping);
@@ -405,7 +420,7 @@ impl ShardStore {
 
     /// Starts a scan of the next page of `rows` after the key `after`.
     ///
-    /// A scan of a partition range includes the writes that are currently staged, because they may be about
+    /// A scan of a partition range or of keys includes the writes that are currently staged, because they may be about
     /// to be acknowledged.
     pub fn scan(
         &mut self,
@@ -417,9 +432,13 @@ impl ShardStore {
         self.next_scan += 1;
         let scan = self.next_scan;
         let limit = scanner.row_limit();
-        self.scans.insert(scan, PendingScan { scanner, started_at: cx.now.monotonic });
+        let reads = match &rows {
+            ScanRange::Keys(keys) => READS_PER_SCAN.max(keys.len() as u64),
+            _ => READS_PER_SCAN,
+        };
+        self.scans.insert(scan, PendingScan { scanner, reads, started_at: cx.now.monotonic });
         let staged = cx.barrier(DurabilityLevel::Written);
-        match !matches!(rows, ScanRange::Range { .. })
+        match !matches!(rows, ScanRange::Range { .. } | ScanRange::Keys(_))
             || cx.commits.is_durable(staged, DurabilityLevel::Written)
         {
             true => cx.out.push(Effect::Scan { scan, rows, after, limit }),
@@ -469,6 +488,7 @@ impl ShardStore {
     /// Runs an operation on a key's object, immediately if the object is cached and otherwise once it is
     /// loaded.
     fn submit(&mut self, cx: &mut StepContext, hashed_key: &HashedKey, operation: KeyOp) {
+        self.cache_staged_row(cx, hashed_key);
         let is_foreground = operation.is_foreground();
         let lookup = self.cache.get_or_queue(cx.now.monotonic, hashed_key, operation);
         cx.stats.object_cache_hits += u64::from(is_foreground && lookup.is_ok());

@@ -201,7 +201,7 @@ impl ShardStore {
     pub fn drop_row(&mut self, cx: &mut StepContext, hashed_key: &HashedKey, stored: &Bytes) {
         match Object::decode(stored) {
             Ok(object) => self.cache_scanned(hashed_key, object, stored),
-            Err(_) if self.cached(hashed_key).is_none() => return self.drop_unreadable(cx, hashed_key),
+            Err(_) if self.cache.stored(hashed_key).is_none() => return self.drop_unreadable(cx, hashed_key),
             Err(_) => {}
         }
         self.submit(cx, hashed_key, super::KeyOp::Drop);

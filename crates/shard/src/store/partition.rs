@@ -1,6 +1,6 @@
 //! The local state of one partition: its role, actor epoch, dot counter, seen-set and Merkle tree.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use gramme_api::{HashedKey, origin_partition};
 use gramme_base::{DecodeError, planted};
@@ -13,13 +13,13 @@ use gramme_vclock::{Actor, Dot, SeenSet};
 use gramme_wire::peer::{PartitionBallots, RangeDigest};
 use smallvec::SmallVec;
 
+use super::arrivals::Arrivals;
 use super::gc_schedule::row_cost;
 use super::record::{PartitionDelta, PartitionRecord, Role};
 use super::summary::BucketSummary;
 
-/// The number of incremental updates (deltas) after which a partition's full metadata record is rewritten,
-/// which bounds the updates read at startup.
-const DELTAS_PER_RECORD: u32 = 64;
+/// The number of writes after which a partition checks whether a new record should replace its deltas.
+const WRITES_PER_RECORD_CHECK: usize = 64;
 
 /// The reason why a local replica does not count toward quorums.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -63,24 +63,15 @@ pub struct Partition {
     pub(super) ballots: PartitionBallots,
     /// The batch that last changed `ballots`.
     pub(super) ballots_batch: BatchSeq,
-    delta_count: u32,
-    /// The log of the partition's new dots, recorded during full syncs. See [`Self::watch`].
-    dot_log: DotLog,
+    /// The size of the last record and of the deltas that follow it. Every run starts with a new record.
+    metadata_bytes: usize,
+    /// The number of writes since [`Self::is_record_due`] last compared the sizes.
+    unchecked_writes: usize,
+    /// The `change_count` of the last batch of this run that changed a row in each Merkle leaf.
+    leaf_changes: Vec<u64>,
+    /// The writes that have arrived from elsewhere during the running full sync from each peer.
+    pub(super) arrivals: BTreeMap<NodeId, Arrivals>,
 }
-
-/// A log of the dots of a partition's newly seen writes, each with the sending peer if it arrived through
-/// anti-entropy.
-#[derive(Clone, Debug, Default)]
-struct DotLog {
-    watchers: usize,
-    dots: Vec<(Dot, Option<NodeId>)>,
-    /// The ballots of the stored versions of strict keys, each with the length of `dots` at the time and the peer.
-    ballots: Vec<(usize, Ballot, Option<NodeId>)>,
-}
-
-/// The maximum length of a partition's log of new dots during full syncs. A full sync during which the log
-/// fills up must be repeated.
-const MAX_DOT_LOG_LEN: usize = 65_536;
 
 /// The actor, start time and spare disk ID with which a replica starts a new actor epoch for a partition.
 #[derive(Clone, Copy, Debug)]
@@ -160,9 +151,10 @@ impl Partition {
             counter: if planted!(ShareEpochAfterSplit) { self.counter } else { 0 },
             total: tree.total(0, 0),
             buckets: BucketSummary::new(&tree),
+            leaf_changes: vec![0; 1 << tree.bits()],
             tree,
             bytes: bytes[at],
-            dot_log: DotLog::default(),
+            arrivals: BTreeMap::new(),
             ..self.clone()
         };
         [half(0, lower), half(1, upper)]
@@ -186,6 +178,7 @@ impl Partition {
             change_count: record.change_count,
             seen: record.seen,
             buckets: BucketSummary::new(&tree),
+            leaf_changes: vec![0; 1 << tree.bits()],
             tree,
             total,
             bytes: record.bytes.cast_signed(),
@@ -195,8 +188,9 @@ impl Partition {
             is_verified: false,
             ballots: record.ballots,
             ballots_batch: BatchSeq::default(),
-            delta_count: 0,
-            dot_log: DotLog::default(),
+            metadata_bytes: 0,
+            unchecked_writes: 0,
+            arrivals: BTreeMap::new(),
         }
     }
 
@@ -296,6 +290,13 @@ impl Partition {
         self.change_count
     }
 
+    /// Returns `true` if no row in a Merkle leaf has changed since `marker` was taken.
+    pub(super) fn is_leaf_unchanged(&self, number: u32, marker: super::ChangeMarker) -> bool {
+        marker.is_some_and(|(disk_id, count)| {
+            disk_id == self.disk_id && self.leaf_changes[number as usize] <= count
+        })
+    }
+
     /// Sets the total size of the partition's objects to `bytes`. Returns the difference from the previous
     /// value.
     pub(crate) const fn correct_size(&mut self, bytes: u64) -> i64 {
@@ -362,11 +363,10 @@ impl Partition {
         }
         let dots = object.versions().dots().chain(object.context().extra_dots().iter().copied());
         let new_dots: NewDots = dots.filter(|&dot| self.seen.insert(dot)).collect();
-        if self.dot_log.watchers > 0 && self.dot_log.dots.len() < MAX_DOT_LOG_LEN {
-            self.dot_log.dots.extend(new_dots.iter().map(|dot| (*dot, from)));
-            self.dot_log
-                .ballots
-                .extend(object.rank().map(|rank| (self.dot_log.dots.len(), rank.ballot, from)));
+        for (peer, arrivals) in &mut self.arrivals {
+            if from != Some(*peer) {
+                arrivals.record(&new_dots, object.rank().map(|rank| rank.ballot));
+            }
         }
         new_dots
     }
@@ -388,38 +388,6 @@ impl Partition {
             self.retiring.retain(|actor| !seen.is_retired(*actor));
         }
         is_new
-    }
-
-    /// Starts logging the partition's new dots until [`Self::unwatch`] is called. Returns the current
-    /// position in the dot log.
-    pub(crate) const fn watch(&mut self) -> usize {
-        self.dot_log.watchers += 1;
-        self.dot_log.dots.len()
-    }
-
-    pub(crate) fn unwatch(&mut self) {
-        self.dot_log.watchers = self.dot_log.watchers.saturating_sub(1);
-        if self.dot_log.watchers == 0 {
-            self.dot_log = DotLog::default();
-        }
-    }
-
-    /// Returns `true` if any of the given dots may have reached the partition after recording position
-    /// `since`, other than through anti-entropy with `peer`.
-    ///
-    /// Also returns `true` if the dot log has overflowed.
-    pub(crate) fn has_new_dots(&self, since: usize, dots: &SeenSet, peer: NodeId) -> bool {
-        let mut added = self.dot_log.dots.iter().skip(since);
-        self.dot_log.dots.len() >= MAX_DOT_LOG_LEN
-            || added.any(|(dot, from)| *from != Some(peer) && dots.is_settled(*dot))
-    }
-
-    /// Returns `true` if a version of a strict key with a ballot below `floor` may have been stored after
-    /// recording position `since`, other than through anti-entropy with `peer`.
-    pub(crate) fn has_new_versions_below(&self, since: usize, floor: Ballot, peer: NodeId) -> bool {
-        let DotLog { dots, ballots, .. } = &self.dot_log;
-        dots.len() >= MAX_DOT_LOG_LEN && floor > Ballot::default()
-            || ballots.iter().any(|&(at, ballot, from)| at >= since && ballot < floor && from != Some(peer))
     }
 
     /// Puts a partition's replica into recovery after a data loss, with a new ID for its stored data and a
@@ -518,7 +486,7 @@ impl Partition {
     }
 
     /// Updates the Merkle tree and size for a changed key. Returns the leaf's row, which must be committed in
-    /// the same batch as the key.
+    /// the same batch as the key and [`Self::next_row`].
     pub(crate) fn replace(
         &mut self,
         hashed_key: &HashedKey,
@@ -526,6 +494,7 @@ impl Partition {
     ) -> BatchOp {
         let below = hashed_key.hash.0 << self.id.depth;
         let number = self.tree.replace(below, old.digest, new.digest);
+        self.leaf_changes[number as usize] = self.change_count + 1;
         self.buckets.record(number, self.tree.leaf(number).count, &hashed_key.key);
         self.total.replace(old.digest, new.digest);
         self.bytes += new.bytes.cast_signed() - old.bytes.cast_signed();
@@ -561,21 +530,33 @@ impl Partition {
     pub(crate) fn next_row(&mut self, dots: NewDots) -> BatchOp {
         self.check_invariants();
         self.change_count += 1;
-        self.delta_count += 1;
-        if self.delta_count > DELTAS_PER_RECORD {
+        if self.is_record_due(dots.len().max(1)) {
             return self.record();
         }
         let actor = self.actor;
         let counter = self.counter;
         let bytes = self.bytes.cast_unsigned();
-        let delta = PartitionDelta { actor, counter, change_count: self.change_count, bytes, dots };
-        BatchOp::Delta { partition: self.id, total: self.total, delta: delta.encode() }
+        let delta = PartitionDelta { actor, counter, change_count: self.change_count, bytes, dots }.encode();
+        self.metadata_bytes += delta.len();
+        BatchOp::Delta { partition: self.id, total: self.total, delta }
     }
 
-    /// Returns the row that stores the partition's full metadata record, and resets the count of incremental
-    /// updates (deltas).
+    /// Counts a batch of `writes`, and returns `true` if a new record would about halve the stored metadata.
+    ///
+    /// During a copy, the seen-set has up to one gap per row, so records at a fixed interval would have a quadratic total
+    /// size. With this rule, their total size is linear in that of the deltas.
+    fn is_record_due(&mut self, writes: usize) -> bool {
+        self.unchecked_writes += writes;
+        if self.unchecked_writes <= WRITES_PER_RECORD_CHECK {
+            return false;
+        }
+        self.unchecked_writes = 0;
+        self.metadata_bytes >= 2 * self.seen.encoded_len()
+    }
+
+    /// Returns the row that stores the partition's full metadata record, which replaces its deltas.
     pub(crate) fn record(&mut self) -> BatchOp {
-        self.delta_count = 0;
+        self.unchecked_writes = 0;
         let record = PartitionRecord {
             role: self.role,
             actor: self.actor,
@@ -589,8 +570,10 @@ impl Partition {
             known_epochs: self.known_epochs(),
             ballots: self.ballots,
             retiring: self.retiring.iter().copied().collect(),
-        };
-        BatchOp::Partition { partition: self.id, total: self.total, record: record.encode() }
+        }
+        .encode();
+        self.metadata_bytes = record.len();
+        BatchOp::Partition { partition: self.id, total: self.total, record }
     }
 }
 
@@ -726,6 +709,22 @@ mod tests {
         let entry = |bytes| RowSummary { digest: None, bytes };
         lower.replace(&hashed_key, (entry(990), entry(0)));
         assert_eq!((lower.correct_size(4) + upper.correct_size(6), lower.bytes + upper.bytes), (0, 10));
+    }
+
+    #[test]
+    fn metadata_is_linear_in_writes_with_gaps_or_many_actors() {
+        const WRITES: u64 = 10_000;
+        for actors in [1, WRITES] {
+            let mut partition = partition();
+            let mut bytes = 0;
+            for number in 0..WRITES {
+                let dot = Dot::new(Actor(number % actors), 2 * (WRITES - number));
+                partition.seen.insert(dot);
+                bytes += partition.next_row([dot].into()).size();
+                assert!(partition.metadata_bytes < 2 * partition.seen.encoded_len() + 8_192);
+            }
+            assert!(bytes < 200 * WRITES, "{bytes} bytes with {actors} actors");
+        }
     }
 
     #[test]

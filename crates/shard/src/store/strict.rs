@@ -71,15 +71,9 @@ impl ShardStore {
     }
 
     /// Returns `true` if a version of a strict key with a ballot below `floor` may have reached the partition after
-    /// recording position `since`, other than through anti-entropy with `peer`.
-    pub fn has_new_versions_below(
-        &self,
-        partition: PartitionId,
-        since: usize,
-        floor: Ballot,
-        peer: NodeId,
-    ) -> bool {
-        self.owned(partition).is_none_or(|owned| owned.has_new_versions_below(since, floor, peer))
+    /// the full sync from `peer` started, other than through anti-entropy with `peer`.
+    pub fn has_new_versions_below(&self, partition: PartitionId, floor: Ballot, peer: NodeId) -> bool {
+        self.arrivals(partition, peer).is_none_or(|arrivals| arrivals.has_version_below(floor))
     }
 
     /// Answers a proposer's request for a loaded key (rule 4).

@@ -82,7 +82,7 @@ impl ShardStore {
 
     /// Caches a key's newest state, as read by a scan, so that the next operation need not load it.
     pub(super) fn cache_scanned(&mut self, hashed_key: &HashedKey, object: Object, stored: &Bytes) {
-        if self.cache.is_absent(hashed_key) {
+        if self.cache.is_absent(hashed_key) && !self.pages.contains(hashed_key) {
             let cached =
                 CachedObject { object: object.into(), stored: stored.clone(), digest: None, staged: None };
             self.cache.insert(hashed_key, cached, false);
@@ -305,7 +305,7 @@ impl ShardContext<'_> {
         // A recovering peer may have lost the row instead, which makes its earlier reports invalid.
         if !self.store.owns(hashed_key.partition)
             || !self.cluster.peers.is_quorum_eligible(peer, self.cx.now.monotonic)
-            || self.store.cached(hashed_key).is_some_and(|cached| cached.stored != *stored)
+            || self.store.cache.stored(hashed_key).is_some_and(|newest| *newest != stored[..])
         {
             return false;
         }

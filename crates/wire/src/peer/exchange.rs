@@ -37,6 +37,11 @@ messages! {
         pub fenced: LayoutId,
     }
 
+    /// A notice that `node` is receiving writes that it has missed, so that exchanges with it should wait. It has no reply.
+    pub struct CatchingUp {
+        pub node: NodeId,
+    }
+
     /// The set of dots that a replica has seen for one partition.
     pub struct PartitionSeenSet {
         pub partition: PartitionId,

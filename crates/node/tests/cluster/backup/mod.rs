@@ -406,6 +406,29 @@ fn damage_is_reported_and_repaired(cluster: &TestCluster, saved: &str) -> anyhow
     cluster.run(&["backup", saved, "--verify"]).map(drop)
 }
 
+#[test]
+fn restore_reads_missing_keys_once() -> anyhow::Result<()> {
+    supervise!();
+    let cluster = TestCluster::builder(3).start()?;
+    let saved = text(&cluster.state.path().join("saved"));
+    let paths = || (0..50).map(|number| format!("/types/lww/buckets/b/keys/{number}?w=all"));
+    for path in paths() {
+        cluster.http(0).put(&path, &[], b"v")?.assert_status(204)?;
+    }
+    cluster.run(&["backup", "--create", &saved])?;
+    for path in paths() {
+        cluster.http(0).send("DELETE", &path, &[], &[])?.assert_status(204)?;
+    }
+    let remote_reads =
+        || (0..3).map(|at| cluster.http(at).stat("replica_reads_total")).sum::<anyhow::Result<u64>>();
+    let before = remote_reads()?;
+    expect(&cluster, &["restore", &saved, "--all"], 0, "50 keys written")?;
+    // Each read asks both other owners, and asks again if only some have collected the tombstone.
+    let reads = remote_reads()? - before;
+    ensure!((100..200).contains(&reads), "{reads} reads");
+    Ok(())
+}
+
 /// A node that is cut off acknowledges writes which the restore cannot see. They must win when the network recovers.
 #[test]
 fn restore_loses_to_unseen_writes() -> anyhow::Result<()> {

@@ -1,0 +1,262 @@
+//! Tests for catching up after an outage in a cluster without fallbacks. C is the owner that misses writes.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use gramme_api::{ClientPut, Response};
+use gramme_object::{Command, Key, Object, STRICT_TYPE};
+use gramme_ring::NodeId;
+use gramme_step::{Input, Limits, RequestId, StoredState};
+use gramme_wire::PeerMessage;
+use gramme_wire::peer::{CatchingUp, Repair, ReplicaStatus, StrictReply};
+
+use crate::harness::*;
+use crate::health::run_exchanges;
+use crate::peers::SECOND;
+
+const KEYS: usize = 80;
+
+fn numbered(number: usize) -> Key {
+    Key::new("default", "b", format!("{number}")).expect("valid parts")
+}
+
+/// Runs a put that B acknowledges, and that C does not answer.
+fn write(harness: &mut Harness, put: ClientPut) {
+    harness.put(1, put);
+    // A strict write has two rounds.
+    for _ in 0..2 {
+        harness.commit_all();
+        for (to, id, message) in std::mem::take(&mut harness.sent) {
+            match message {
+                PeerMessage::Write(_) if to == B => harness.acknowledge(B, id, ReplicaStatus::DoneSynced),
+                PeerMessage::Strict(request) if to == B => {
+                    let reply = StrictReply {
+                        header: header(ReplicaStatus::DoneSynced),
+                        promise: request.ballot,
+                        version: None,
+                    };
+                    harness.step(Input::Message {
+                        from: B,
+                        id,
+                        message: PeerMessage::StrictReply(Box::new(reply)),
+                    });
+                }
+                _ => {}
+            }
+        }
+    }
+    let response = harness.take_response();
+    assert!(matches!(response, Response::Put(Ok(_))), "{response:?}");
+}
+
+/// Returns a node that has not noticed yet that C has missed [`KEYS`] writes.
+fn with_missed_writes(limits: Limits) -> Harness {
+    let mut harness = start_harness(3, StoredState::default(), limits);
+    harness.verify_startup();
+    harness.connect();
+    for number in 0..KEYS {
+        write(&mut harness, ClientPut { key: numbered(number), ..client_put("v") });
+    }
+    harness
+}
+
+fn reconnect(harness: &mut Harness) {
+    harness.step(Input::PeerDown(C));
+    harness.step(Input::PeerUp(C));
+    harness.commit_all();
+}
+
+fn wait(harness: &mut Harness, micros: u64) {
+    harness.now += micros;
+    harness.step(Input::Timer);
+    harness.commit_all();
+}
+
+/// Lets `seconds` pass, in steps so short that gossip does not suspect C.
+fn wait_while_alive(harness: &mut Harness, seconds: u64) {
+    for _ in 0..4 * seconds {
+        harness.step(Input::PeerUp(C));
+        wait(harness, SECOND / 4);
+    }
+}
+
+/// Answers all repairs with `status`, and returns their rows.
+fn answer_repairs(harness: &mut Harness, status: ReplicaStatus) -> BTreeMap<Key, Bytes> {
+    let mut rows = BTreeMap::new();
+    while let Some((to, id, message)) = harness.sent.pop() {
+        if let PeerMessage::Repair(Repair { key, object, .. }) = message {
+            assert_eq!(to, C);
+            assert!(rows.insert(key, object).is_none(), "a row was sent twice");
+            harness.acknowledge(C, id, status);
+        }
+    }
+    rows
+}
+
+fn recipients(harness: &Harness, name: &str) -> Vec<NodeId> {
+    harness.sent.iter().filter(|(.., message)| message.name() == name).map(|(to, ..)| *to).collect()
+}
+
+fn receive_notice(harness: &mut Harness, node: NodeId) {
+    harness.step(Input::Message {
+        from: C,
+        id: RequestId(1),
+        message: PeerMessage::CatchingUp(CatchingUp { node }),
+    });
+}
+
+#[test]
+fn returning_owner_receives_current_row_of_each_missed_key_once() {
+    let mut harness = with_missed_writes(LIMITS);
+    write(&mut harness, client_delete(numbered(0)));
+    for count in [500, 1] {
+        let fields =
+            (0..count).map(|number| (Bytes::from(format!("{count}-{number}")), Bytes::from(vec![1; 40])));
+        write(&mut harness, commands(vec![Command::SetFields(fields.collect())]));
+    }
+    assert!(Object::decode(&harness.objects[&crdt_key()]).expect("an object").has_patch());
+    let key = Key::new(STRICT_TYPE, "0", "s").expect("valid parts");
+    write(&mut harness, ClientPut { key, ..commands(vec![INCREMENT]) });
+
+    let scans = harness.range_scans;
+    reconnect(&mut harness);
+    assert_eq!(recipients(&harness, "CatchingUp"), [C]);
+    let rows = answer_repairs(&mut harness, ReplicaStatus::DoneSynced);
+    assert_eq!((rows.len(), &rows), (KEYS + 2, &harness.objects));
+    assert_eq!((harness.range_scans, harness.hints.len()), (scans, 0));
+    assert_eq!(harness.replica.stats().catch_up_memory_bytes, 0);
+    wait(&mut harness, SECOND);
+    assert!(recipients(&harness, "Roots").contains(&C), "an exchange still follows");
+}
+
+#[test]
+fn delivery_continues_after_lost_connection_and_overload() {
+    let mut harness = with_missed_writes(LIMITS);
+    reconnect(&mut harness);
+    harness.sent.clear();
+    reconnect(&mut harness);
+    assert_eq!(answer_repairs(&mut harness, ReplicaStatus::Overloaded).len(), KEYS);
+    wait(&mut harness, SECOND / 2);
+    assert_eq!(recipients(&harness, "Repair").len(), 32);
+    assert_eq!(answer_repairs(&mut harness, ReplicaStatus::DoneSynced).len(), KEYS);
+}
+
+#[test]
+fn owner_that_is_full_or_recovering_is_left_to_anti_entropy() {
+    for status in [ReplicaStatus::DiskFull, ReplicaStatus::Recovering] {
+        let mut harness = with_missed_writes(LIMITS);
+        reconnect(&mut harness);
+        harness.acknowledge(C, harness.last_id("Repair"), status);
+        harness.sent.clear();
+        reconnect(&mut harness);
+        assert!(recipients(&harness, "Repair").is_empty());
+    }
+}
+
+#[test]
+fn owner_that_stores_nothing_for_ten_seconds_is_left_to_anti_entropy() {
+    for (seconds, resent) in [(9, KEYS), (11, 0)] {
+        let mut harness = with_missed_writes(LIMITS);
+        reconnect(&mut harness);
+        wait_while_alive(&mut harness, seconds);
+        harness.sent.clear();
+        reconnect(&mut harness);
+        assert_eq!(recipients(&harness, "Repair").len(), resent, "after {seconds} s");
+    }
+}
+
+#[test]
+fn page_of_large_rows_ends_early_and_skips_no_key() {
+    let mut harness = with_missed_writes(LIMITS);
+    // The puts that wait for C would reach the limit of requests.
+    harness.step(Input::PeerDown(C));
+    let value = "v".repeat(100_000);
+    for number in KEYS..KEYS + 40 {
+        write(&mut harness, ClientPut { key: numbered(number), ..client_put(&value) });
+    }
+    harness.held_reads = Some(Vec::new());
+    reconnect(&mut harness);
+    let read = harness.held_reads.take().and_then(|mut reads| reads.pop()).expect("a read");
+    let Input::Scanned { result: Ok(page), .. } = &read else { panic!("the read is not a scan") };
+    assert_eq!(page.rows.iter().filter(|(_, stored)| stored.len() > value.len()).count(), 11);
+    harness.step(read);
+    let mut keys = Vec::new();
+    for _ in 0..20 {
+        keys.extend(answer_repairs(&mut harness, ReplicaStatus::DoneSynced).into_keys());
+        wait_while_alive(&mut harness, 1);
+    }
+    keys.sort();
+    assert!(keys.iter().eq(harness.objects.keys()), "{} rows were sent", keys.len());
+}
+
+#[test]
+fn rejected_row_is_not_sent_again_long_after_it_was_read() {
+    let mut harness = with_missed_writes(LIMITS);
+    reconnect(&mut harness);
+    let repairs = harness.sent.drain(..).filter(|(.., message)| message.name() == "Repair");
+    let ids: Vec<_> = repairs.map(|(_, id, _)| id).collect();
+    wait_while_alive(&mut harness, 6);
+    harness.acknowledge(C, ids[0], ReplicaStatus::DoneSynced);
+    wait_while_alive(&mut harness, 6);
+    harness.acknowledge(C, ids[1], ReplicaStatus::Overloaded);
+    wait_while_alive(&mut harness, 1);
+    assert!(recipients(&harness, "Repair").is_empty());
+}
+
+#[test]
+fn exchange_discards_missed_keys() {
+    let mut harness = with_missed_writes(LIMITS);
+    wait(&mut harness, SECOND);
+    assert!(harness.replica.stats().catch_up_memory_bytes > 0);
+    assert!(recipients(&harness, "Repair").is_empty(), "C may only be slow");
+    run_exchanges(&mut harness);
+    assert_eq!(harness.replica.stats().catch_up_memory_bytes, 0);
+}
+
+#[test]
+fn start_of_ring_stays_complete_at_memory_limit() {
+    let mut harness = with_missed_writes(Limits { cache_bytes: 4_000, ..LIMITS });
+    harness.step(Input::PeerDown(C));
+    assert!(harness.replica.stats().catch_up_memory_bytes <= 2_000);
+    reconnect(&mut harness);
+    let rows = answer_repairs(&mut harness, ReplicaStatus::DoneSynced);
+    assert!((10..KEYS).contains(&rows.len()));
+    let mut keys: Vec<_> = (0..KEYS).map(numbered).collect();
+    keys.sort_by_key(|key| PARTITIONER.hash(key.partition_key()).0);
+    assert!(keys[..rows.len()].iter().all(|key| rows.contains_key(key)));
+}
+
+#[test]
+fn node_that_catches_up_notifies_peers_and_pauses_until_notices_end() {
+    let mut harness = harness(3);
+    harness.connect();
+    receive_notice(&mut harness, LOCAL_ID);
+    assert_eq!(recipients(&harness, "CatchingUp"), [B, C]);
+    wait(&mut harness, SECOND);
+    assert!(recipients(&harness, "Roots").is_empty());
+    wait(&mut harness, SECOND);
+    assert_eq!(recipients(&harness, "Roots"), [B, C]);
+}
+
+#[test]
+fn pause_affects_one_peer_and_is_bounded() {
+    let mut harness = harness(3);
+    harness.connect();
+    receive_notice(&mut harness, C);
+    wait(&mut harness, SECOND);
+    assert_eq!(recipients(&harness, "Roots"), [B]);
+    harness.now += 3_600 * SECOND;
+    receive_notice(&mut harness, C);
+    wait(&mut harness, 0);
+    assert!(recipients(&harness, "Roots").contains(&C));
+}
+
+#[test]
+fn recovery_does_not_pause() {
+    let mut harness = harness(3);
+    harness.connect();
+    harness.lose_data();
+    receive_notice(&mut harness, C);
+    wait(&mut harness, SECOND);
+    assert!(recipients(&harness, "Roots").contains(&C));
+}

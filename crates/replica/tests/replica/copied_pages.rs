@@ -1,0 +1,162 @@
+//! Tests that a copied page is one batch, and of the operations that race with it.
+
+use bytes::Bytes;
+use gramme_object::{Key, Object};
+use gramme_ring::PartitionId;
+use gramme_step::{BatchOp, Input, RequestId};
+use gramme_vclock::{Actor, Dot};
+use gramme_wire::PeerMessage;
+use gramme_wire::peer::{
+    CompareRangeReply, LeavesReply, PartitionLeaves, RangeDigest, ReplicaStatus, Roots, RootsReply,
+    WatchedHash,
+};
+
+use crate::harness::*;
+use crate::peers::*;
+use crate::recovery::recovering_harness;
+
+const ROWS: usize = 300;
+
+fn connected() -> Harness {
+    let mut harness = harness(3);
+    harness.connect();
+    harness
+}
+
+/// Requests a page of [`ROWS`] rows, which includes the default key.
+fn request_page(harness: &mut Harness) -> Input {
+    let partition = harness.partition();
+    let names = (0..).map(|number| Key::new("default", "b", format!("x{number}")).expect("valid parts"));
+    let keys = names.filter(|key| harness.partition_of(key) == partition).take(ROWS - 1).chain([key()]);
+    let objects = (1..).map(|number: u64| value(Dot::new(Actor(9), 2 * number)).encode().into());
+    let rows = keys.zip(objects).collect();
+    request_page_of(harness, rows)
+}
+
+/// Runs an exchange until the node has scanned the partition of `objects`. Returns B's page with them.
+pub(crate) fn request_page_of(harness: &mut Harness, mut objects: Vec<(Key, Bytes)>) -> Input {
+    let partition = harness.partition_of(&objects[0].0);
+    let digest = RangeDigest { count: 9, sum: 1 };
+    let requests = harness.collect_roots_requests(SECOND);
+    let (_, id) = requests.into_iter().find(|(to, _)| *to == B).expect("an exchange");
+    harness.commit_all();
+    let roots = vec![(partition, digest)];
+    let reply = RootsReply {
+        is_same: false,
+        roots,
+        ineligible: Vec::new(),
+        seen: Vec::new(),
+        fenced: LayoutId::new(1, 1),
+    };
+    harness.step(Input::Message { from: B, id, message: PeerMessage::RootsReply(reply) });
+    let id = harness.last_id("Leaves");
+    let leaves =
+        vec![PartitionLeaves { partition, disk_id: 0, leaves: (0..64).map(|leaf| (leaf, digest)).collect() }];
+    harness.step(Input::Message { from: B, id, message: PeerMessage::LeavesReply(LeavesReply { leaves }) });
+    harness.commit_all();
+
+    objects.sort_by_key(|(key, _)| PARTITIONER.hash(key.partition_key()));
+    let reply = CompareRangeReply {
+        header: header(ReplicaStatus::DoneSynced),
+        objects,
+        missing_keys: Vec::new(),
+        through: partition.range().1,
+        last_key: None,
+        is_corrupt: false,
+    };
+    Input::Message {
+        from: B,
+        id: harness.last_id("CompareRange"),
+        message: PeerMessage::CompareRangeReply(reply),
+    }
+}
+
+#[test]
+fn page_is_one_batch_without_lookups_or_cache_entries() {
+    let mut harness = connected();
+    let page = request_page(&mut harness);
+    harness.blocked_keys.push(key());
+    harness.step(page);
+    let batches =
+        harness.pending.iter().filter(|batch| matches!(batch.first(), Some(BatchOp::Object { .. })));
+    assert_eq!(batches.count(), 1);
+    harness.commit_all();
+    assert_eq!(harness.objects.len(), ROWS);
+    assert_eq!(
+        harness.sums(harness.partition()).iter().map(|(_, leaf)| leaf.count).sum::<u64>(),
+        ROWS as u64
+    );
+    let stats = harness.replica.stats();
+    assert_eq!((stats.anti_entropy_keys_repaired, stats.object_cache_bytes), (ROWS as u64, 0));
+}
+
+#[test]
+fn page_is_merged_with_write_at_any_time() {
+    for moment in ["before scan", "after scan", "loading", "page staged"] {
+        let mut harness = connected();
+        // A repair leaves no cache entry behind.
+        let write_at = |harness: &mut Harness, now: &str| {
+            if now == moment {
+                harness.state_from(C, RequestId(7), &key(), &value(Dot::new(Actor(8), 1)));
+                harness.commit_all();
+            }
+        };
+        write_at(&mut harness, "before scan");
+        let page = request_page(&mut harness);
+        write_at(&mut harness, "after scan");
+        harness.blocked_keys.extend((moment == "loading").then(key));
+        write_at(&mut harness, "loading");
+        harness.step(page);
+        write_at(&mut harness, "page staged");
+        harness.complete_loads();
+        harness.commit_all();
+        let object = Object::decode(&harness.objects[&key()]).expect("an object");
+        assert_eq!((object.versions().len(), harness.replica.stats().keys), (2, ROWS as u64), "{moment}");
+    }
+}
+
+#[test]
+fn read_waits_for_staged_page() {
+    let mut harness = connected();
+    let page = request_page(&mut harness);
+    harness.step(page);
+    harness.get(1);
+    assert!(harness.replies.is_empty());
+    harness.commit_all();
+    assert_eq!(harness.replies.len(), 1);
+}
+
+#[test]
+fn watch_is_notified_once_page_is_durable() {
+    let mut harness = connected();
+    let page = request_page(&mut harness);
+    let message = PeerMessage::Watch(WatchedHash { hash: PARTITIONER.hash(key().partition_key()).0 });
+    harness.step(Input::Message { from: C, id: RequestId(5), message });
+    let is_notified = |harness: &Harness| {
+        harness.sent.iter().any(|(.., message)| matches!(message, PeerMessage::Changed(_)))
+    };
+    harness.step(page);
+    assert!(!is_notified(&harness));
+    harness.commit_all();
+    assert!(is_notified(&harness));
+}
+
+#[test]
+fn only_recovering_owner_withholds_seen_set_with_many_gaps() {
+    for (mut harness, gaps) in [(connected(), ROWS), (recovering_harness(), 0)] {
+        let page = request_page(&mut harness);
+        harness.step(page);
+        let shard_range = PartitionId { prefix: 0, depth: 0 };
+        let roots = Roots { digest: 1, seen_set_partitions: vec![harness.partition()], shard_range };
+        harness.step(Input::Message { from: C, id: RequestId(5), message: PeerMessage::Roots(roots) });
+        harness.commit_all();
+        let sent = harness.sent.iter().find_map(|(.., message)| match message {
+            PeerMessage::RootsReply(reply) => {
+                assert_eq!(reply.ineligible.contains(&harness.partition()), gaps == 0);
+                Some(reply.seen[0].dots.gap_count())
+            }
+            _ => None,
+        });
+        assert_eq!((harness.objects.len(), sent), (ROWS, Some(gaps)));
+    }
+}
