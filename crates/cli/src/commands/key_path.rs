@@ -1,4 +1,7 @@
 //! Builds request paths from `BUCKET/KEY` arguments, and detects a forgotten `--type`.
+//!
+//! A change needs evidence for the implied type, or a complete search of the others. Otherwise the command asks for `--type`,
+//! with which it needs no search.
 
 use std::time::Duration;
 
@@ -10,12 +13,10 @@ use gramme_object::{BucketType, REDIS_DATABASES, STRICT_TYPE};
 
 use crate::cli::{BucketKey, KeyArgs, KeyName, TypeArg};
 use crate::commands::keys::Listing;
-use crate::http_client::{HttpClient, HttpRequest};
+use crate::http_client::{HttpClient, HttpRequest, HttpResponse, parse_json};
 use crate::logging::print_stderr;
 
-/// The timeout for looking up a name in one bucket type, in milliseconds. A command must not depend on other keys' quorums.
-const LOOKUP_TIMEOUT_MS: u32 = 500;
-/// The timeout for finding any key of a bucket, in milliseconds.
+/// The timeout for looking up a key, or any key of a bucket, in milliseconds.
 const SEARCH_TIMEOUT_MS: u32 = 2_000;
 
 pub(crate) fn explain_path(name: &KeyName) -> String {
@@ -36,41 +37,88 @@ pub(crate) fn key_request(args: &KeyArgs) -> String {
     format!("{path}?timeout={}{hidden}{sloppy}{zones}", args.timeout)
 }
 
-/// The result of looking up a key, or any key of a bucket.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Lookup {
-    Found,
-    /// The key has no value, or the user cannot mean it, because it is invalid or forbidden.
-    Absent,
-    /// The cluster has too much data to search in time.
-    Unfinished,
-    /// Replicas are unavailable. This alone must not prevent a write.
-    Failed,
-}
-
-fn look_up(client: &HttpClient, bucket_type: BucketType, path: &BucketKey) -> Lookup {
-    let may_be_strict = bucket_type.includes(STRICT_TYPE, path.bucket.as_bytes());
-    let quorum = if may_be_strict { "" } else { "&r=1" };
-    let path = format!(
-        "{}?timeout={LOOKUP_TIMEOUT_MS}{quorum}",
-        key_path(TypeArg { given: Some(bucket_type) }, path)
-    );
-    // The response then has no body.
-    let headers = vec![("if-none-match", "*".to_owned())];
-    match client
-        .send(&HttpRequest { method: "GET", path, headers, body: Vec::new() })
-        .map(|response| response.status)
-    {
-        Ok(200 | 300 | 304) => Lookup::Found,
-        Ok(400..=404) => Lookup::Absent,
-        _ => Lookup::Failed,
+/// Reads `path`. Returns `None` if it does not exist, or if the user cannot mean it, because it is invalid or forbidden.
+fn look_up(
+    client: &HttpClient,
+    path: String,
+    headers: Vec<(&'static str, String)>,
+) -> anyhow::Result<Option<HttpResponse>> {
+    let request = HttpRequest { method: "GET", path, headers, body: Vec::new() };
+    let response = client.send_within(&request, Duration::from_millis(SEARCH_TIMEOUT_MS.into()))?;
+    match response.status {
+        200 | 300 | 304 => Ok(Some(response)),
+        400..=404 => Ok(None),
+        // The node advises a parameter that the command does not have.
+        _ if response.has_error_code("search-timeout") => Err(exit_error(USAGE, "timed out")),
+        _ => Err(response.error()),
     }
 }
 
-/// Returns the types that do not belong to a bucket that is named without a type.
-fn other_types(bucket: &str) -> impl Iterator<Item = BucketType> {
+fn has_value(client: &HttpClient, bucket_type: BucketType, path: &BucketKey) -> anyhow::Result<bool> {
+    let may_be_strict = bucket_type.includes(STRICT_TYPE, path.bucket.as_bytes());
+    let quorum = if may_be_strict { "" } else { "&r=1" };
+    let path = format!(
+        "{}?timeout={SEARCH_TIMEOUT_MS}{quorum}",
+        key_path(TypeArg { given: Some(bucket_type) }, path)
+    );
+    // The response then has no body.
+    Ok(look_up(client, path, vec![("if-none-match", "*".to_owned())])?.is_some())
+}
+
+fn has_keys(client: &HttpClient, bucket_type: BucketType, bucket: &str) -> anyhow::Result<bool> {
+    let path = TypeArg { given: Some(bucket_type) }.path(bucket);
+    let path = format!("{path}/keys?keys=any&timeout={SEARCH_TIMEOUT_MS}");
+    let Some(response) = look_up(client, path, Vec::new())? else { return Ok(false) };
+    Ok(!parse_json::<Listing>(&response.body)?.keys.is_empty())
+}
+
+/// Returns `true` if a bucket has an index, or other properties than its type.
+fn is_configured(client: &HttpClient, bucket_type: BucketType, bucket: &str) -> anyhow::Result<bool> {
+    let path = TypeArg { given: Some(bucket_type) }.path(bucket);
+    let Some(own) = look_up(client, format!("{path}/props"), Vec::new())? else { return Ok(false) };
+    if let Some(inherited) = look_up(client, format!("/types/{bucket_type}/props"), Vec::new())? {
+        let own = parse_json::<PropertiesBody>(&own.body)?.props;
+        let inherited = parse_json::<PropertiesBody>(&inherited.body)?.props;
+        if inherited.iter().any(|(name, value)| own.get(name).is_some_and(|own| own != value)) {
+            return Ok(true);
+        }
+    }
+    let Some(indexes) = look_up(client, format!("{path}/indexes"), Vec::new())? else { return Ok(false) };
+    Ok(!parse_json::<IndexesResponse>(&indexes.body)?.indexes.is_empty())
+}
+
+/// Returns a type that `bucket` does not imply and that `matches`. Fails if there is none, and a search has failed.
+fn find_other_type(
+    bucket: &str,
+    matches: impl Fn(BucketType) -> anyhow::Result<bool> + Sync,
+) -> anyhow::Result<Option<BucketType>> {
     let implied = BucketType::implied_by(bucket.as_bytes());
-    BucketType::ALL.iter().copied().filter(move |other| !implied.includes(other.name(), bucket.as_bytes()))
+    let others = BucketType::ALL.iter().filter(|other| !implied.includes(other.name(), bucket.as_bytes()));
+    let matches = &matches;
+    std::thread::scope(|scope| {
+        let searches: Vec<_> = others.map(|&other| (other, scope.spawn(move || matches(other)))).collect();
+        let mut result = Ok(None);
+        for (other, search) in searches {
+            match search.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)) {
+                Ok(true) => return Ok(Some(other)),
+                Ok(false) => {}
+                Err(error) => result = Err(error),
+            }
+        }
+        result
+    })
+}
+
+/// Returns `true` if a search in the implied type has succeeded. Fails if no node is reachable, so that a type would not help.
+fn is_found(client: &HttpClient, search: anyhow::Result<bool>) -> anyhow::Result<bool> {
+    search.or_else(|error| if client.has_response() { Ok(false) } else { Err(error) })
+}
+
+fn unknown_type_error(name: &str, cause: anyhow::Error) -> anyhow::Error {
+    cause.context(format!(
+        "cannot determine the type of {name}; nothing was changed. Add --type default, or its type if it has another. \
+         The search failed"
+    ))
 }
 
 fn forgotten_type_error(name: &str, other: BucketType, implied: BucketType) -> anyhow::Error {
@@ -83,100 +131,65 @@ fn forgotten_type_error(name: &str, other: BucketType, implied: BucketType) -> a
 
 /// Fails if `name` was given without a type, and has a value only in another type.
 pub(crate) fn check_other_types(client: &HttpClient, name: &KeyName) -> anyhow::Result<()> {
-    if is_untyped_and_absent(client, name) {
-        search_other_types(client, name)?;
+    if !is_certain(client, name)?
+        && let Ok(Some(other)) = find_key(client, name)
+    {
+        return Err(forgotten_type_error(&name.to_string(), other, name.bucket_type()));
     }
     Ok(())
 }
 
-/// Checks the name of a key to put like [`check_other_types`]. Also fails if its bucket is in use only in another type.
+/// Checks the name of a key to put like [`check_other_types`]. Also fails if its bucket may be in use only in another type.
 pub(crate) fn check_written_name(client: &HttpClient, name: &KeyName) -> anyhow::Result<()> {
-    if !is_untyped_and_absent(client, name) {
+    if is_certain(client, name)? {
         return Ok(());
     }
-    search_other_types(client, name)?;
+    if let Ok(Some(other)) = find_key(client, name) {
+        return Err(forgotten_type_error(&name.to_string(), other, name.bucket_type()));
+    }
     // The number of a database leaves no doubt, and neither does a bucket that is in use.
     let bucket = &name.path.bucket;
-    if name.bucket_type() != BucketType::Default {
+    if name.bucket_type() != BucketType::Default
+        || has_keys(client, BucketType::Default, bucket).unwrap_or(false)
+    {
         return Ok(());
     }
-    match look_up_bucket(client, BucketType::Default, bucket) {
-        Lookup::Found => Ok(()),
-        in_implied => search_other_buckets(client, bucket, in_implied),
-    }
+    check_bucket_without_keys(client, bucket)
 }
 
 /// Checks the name of a key to delete like [`check_other_types`]. Also fails if all of it names a key of Redis database 0.
 ///
 /// For each new key of a put, that lookup would add a denial to the audit log if the user may not read the database.
 pub(crate) fn check_deleted_name(client: &HttpClient, name: &KeyName) -> anyhow::Result<()> {
-    if !is_untyped_and_absent(client, name) {
+    if is_certain(client, name)? {
         return Ok(());
     }
-    let in_other_types = search_other_types(client, name)?;
     let redis_key = BucketKey { bucket: REDIS_DATABASES[0].to_owned(), key: name.path.to_string() };
-    let in_database = look_up(client, BucketType::Redis, &redis_key);
-    if in_database == Lookup::Found {
-        let message =
-            format!("{name} is a key of Redis database 0; nothing was changed. Name it as {redis_key}");
-        return Err(exit_error(USAGE, message));
-    }
-    if in_other_types == Lookup::Failed || in_database == Lookup::Failed {
-        print_stderr(&format!(
-            "gramme: {name} was not found in the bucket type `{}`, and the other types could not be checked; if it has \
-             another type, repeat the command with --type",
-            name.bucket_type()
-        ));
-    }
-    Ok(())
-}
-
-fn is_untyped_and_absent(client: &HttpClient, name: &KeyName) -> bool {
-    name.type_arg.given.is_none()
-        && !name.hidden
-        && look_up(client, name.bucket_type(), &name.path) == Lookup::Absent
-}
-
-/// Fails if the key is found in another type.
-fn search_other_types(client: &HttpClient, name: &KeyName) -> anyhow::Result<Lookup> {
-    let mut result = Lookup::Absent;
-    for other in other_types(&name.path.bucket) {
-        match look_up(client, other, &name.path) {
-            Lookup::Found => return Err(forgotten_type_error(&name.to_string(), other, name.bucket_type())),
-            Lookup::Unfinished | Lookup::Failed => result = Lookup::Failed,
-            Lookup::Absent => {}
+    match (find_key(client, name), has_value(client, BucketType::Redis, &redis_key)) {
+        (Ok(Some(other)), _) => Err(forgotten_type_error(&name.to_string(), other, name.bucket_type())),
+        (_, Ok(true)) => {
+            let message =
+                format!("{name} is a key of Redis database 0; nothing was changed. Name it as {redis_key}");
+            Err(exit_error(USAGE, message))
         }
-    }
-    Ok(result)
-}
-
-fn look_up_bucket(client: &HttpClient, bucket_type: BucketType, bucket: &str) -> Lookup {
-    let path = format!(
-        "{}/keys?keys=any&timeout={SEARCH_TIMEOUT_MS}",
-        TypeArg { given: Some(bucket_type) }.path(bucket)
-    );
-    let request = HttpRequest { method: "GET", path, ..HttpRequest::default() };
-    let Ok(response) = client.send_within(&request, Duration::from_millis(SEARCH_TIMEOUT_MS.into())) else {
-        return Lookup::Failed;
-    };
-    match (response.status, serde_json::from_slice(&response.body)) {
-        (200, Ok(Listing { keys })) if !keys.is_empty() => Lookup::Found,
-        (200 | 400..=404, _) => Lookup::Absent,
-        _ if response.has_error_code("search-timeout") => Lookup::Unfinished,
-        _ => Lookup::Failed,
+        (Err(cause), _) | (_, Err(cause)) if name.bucket_type() == BucketType::Default => {
+            Err(unknown_type_error(&name.to_string(), cause))
+        }
+        _ => Ok(()),
     }
 }
 
-/// Returns `true` if a bucket is known to have an index, or other properties than its type.
-fn is_configured(client: &HttpClient, bucket_type: BucketType, bucket: &str) -> bool {
-    let path = TypeArg { given: Some(bucket_type) }.path(bucket);
-    let Ok(own) = client.get_json::<PropertiesBody>(&format!("{path}/props")) else { return false };
-    let inherited = client.get_json::<PropertiesBody>(&format!("/types/{bucket_type}/props"));
-    inherited.is_ok_and(|inherited| {
-        inherited.props.iter().any(|(name, value)| own.props.get(name).is_some_and(|own| own != value))
-    }) || client
-        .get_json::<IndexesResponse>(&format!("{path}/indexes"))
-        .is_ok_and(|found| !found.indexes.is_empty())
+/// Returns `true` if `name` has an explicit type, or a value in the implied one.
+fn is_certain(client: &HttpClient, name: &KeyName) -> anyhow::Result<bool> {
+    if name.type_arg.given.is_some() || name.hidden {
+        return Ok(true);
+    }
+    is_found(client, has_value(client, name.bucket_type(), &name.path))
+}
+
+/// Returns another type in which `name` has a value.
+fn find_key(client: &HttpClient, name: &KeyName) -> anyhow::Result<Option<BucketType>> {
+    find_other_type(&name.path.bucket, |other| has_value(client, other, &name.path))
 }
 
 /// Fails if `bucket` was given without a type, and may be in use only in another type. Warns if it is in use in both.
@@ -184,46 +197,30 @@ pub(crate) fn check_bucket_type(client: &HttpClient, type_arg: TypeArg, bucket: 
     if type_arg.given.is_some() {
         return Ok(());
     }
-    search_other_buckets(client, bucket, look_up_bucket(client, type_arg.of(bucket), bucket))
-}
-
-fn search_other_buckets(client: &HttpClient, bucket: &str, in_implied: Lookup) -> anyhow::Result<()> {
-    let implied = BucketType::implied_by(bucket.as_bytes());
-    let in_others: Vec<_> = std::thread::scope(|scope| {
-        let searches: Vec<_> = other_types(bucket)
-            .map(|other| scope.spawn(move || look_up_bucket(client, other, bucket)))
-            .collect();
-        searches.into_iter().map(|search| search.join().unwrap_or(Lookup::Failed)).collect()
-    });
-    let is_in_use = in_implied == Lookup::Found || is_configured(client, implied, bucket);
-    let mut doubt = None;
-    for (other, in_other) in other_types(bucket).zip(&in_others) {
-        let has_keys = *in_other == Lookup::Found;
-        if has_keys && in_implied == Lookup::Found {
-            doubt = Some(format!("it has keys in `{other}`"));
-        } else if has_keys || (!is_in_use && is_configured(client, other, bucket)) {
-            return Err(forgotten_type_error(&format!("the bucket '{bucket}'"), other, implied));
-        }
+    let implied = type_arg.of(bucket);
+    if !is_found(client, has_keys(client, implied, bucket))? {
+        return check_bucket_without_keys(client, bucket);
     }
-    // A database's number leaves no doubt.
-    if !is_in_use && implied == BucketType::Default {
-        if in_others.contains(&Lookup::Unfinished) {
-            let message = format!(
-                "the search for the type of the bucket '{bucket}' timed out; nothing was changed. Add --type {implied}, or \
-                 the bucket's type if it has another"
-            );
-            return Err(exit_error(USAGE, message));
-        }
-        if in_others.contains(&Lookup::Failed) {
-            doubt = Some("the other types could not be checked".to_owned());
-        }
-    }
-    if let Some(doubt) = doubt {
+    if let Ok(Some(other)) = find_other_type(bucket, |other| has_keys(client, other, bucket)) {
         print_stderr(&format!(
-            "gramme: using the bucket '{bucket}' of the type `{implied}`, but {doubt}; see --type"
+            "gramme: using the bucket '{bucket}' of the type `{implied}`, but it has keys in `{other}`; see --type"
         ));
     }
     Ok(())
+}
+
+/// Checks a bucket of which no key was found in the implied type.
+fn check_bucket_without_keys(client: &HttpClient, bucket: &str) -> anyhow::Result<()> {
+    let implied = BucketType::implied_by(bucket.as_bytes());
+    let is_in_use = is_configured(client, implied, bucket).unwrap_or(false);
+    let is_meant =
+        |other| Ok((!is_in_use && is_configured(client, other, bucket)?) || has_keys(client, other, bucket)?);
+    let name = format!("the bucket '{bucket}'");
+    match find_other_type(bucket, is_meant) {
+        Ok(Some(other)) => Err(forgotten_type_error(&name, other, implied)),
+        Err(cause) if !is_in_use && implied == BucketType::Default => Err(unknown_type_error(&name, cause)),
+        _ => Ok(()),
+    }
 }
 
 #[cfg(test)]
@@ -267,7 +264,9 @@ mod tests {
             (EMPTY, TOO_LARGE, Some("--type default")),
             (FOUND, TOO_LARGE, None),
             (TOO_LARGE, EMPTY, None),
-            (NO_QUORUM, NO_QUORUM, None),
+            (NO_QUORUM, NO_QUORUM, Some("--type default")),
+            (EMPTY, "429 -\r\n\r\n", Some("--type default")),
+            (EMPTY, "no response", Some("--type default")),
         ] {
             let client = client(in_default, in_lww);
             let check = |given| {

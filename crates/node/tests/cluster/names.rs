@@ -131,6 +131,25 @@ fn commands_name_forgotten_type() -> anyhow::Result<()> {
 }
 
 #[test]
+fn commands_do_not_guess_type_if_replicas_are_slow_or_down() -> anyhow::Result<()> {
+    supervise!();
+    let cluster = TestCluster::builder(3).proxy().start()?;
+    let run = |command: &str, code, part| expect(&cluster, command, code, part);
+    run("put locks/a v --type strict", 0, "")?;
+    run("put carts/a v --type default --w all", 0, "")?;
+    cluster.separate(&[0], PathFaults { is_blocked: true, ..PathFaults::default() });
+    run("put locks/b v --r 1 --w 1", 4, "Add --type default")?;
+    cluster.http(0).wait_until_peers_down(2)?;
+    for command in ["put locks/a v --r 1 --w 1", "delete locks/a --r 1 --w 1", "props locks ttl=1h"] {
+        run(command, 4, "Add --type default")?;
+    }
+    for name in ["carts/a", "carts/b --type default", "0/a"] {
+        run(&format!("put {name} w --r 1 --w 1"), 0, "")?;
+    }
+    Ok(())
+}
+
+#[test]
 fn keys_with_similar_names_are_not_confused() -> anyhow::Result<()> {
     supervise!();
     let (cluster, mut redis) = start()?;
