@@ -1,8 +1,7 @@
 //! The fault sweep: runs a workload once for each of its file operations, and makes that operation fail.
 //!
-//! The workload includes recovery, the repair of a table, log rotation, checkpoints, compactions in several steps and
-//! the reclaiming of space. It runs in a child process, in which `sweep.c` injects the fault. Afterward the store must open
-//! with every acknowledged write, and must not report any loss.
+//! A [`Workload`] runs in a child process, in which `sweep.c` injects the fault. Afterward the store must open with every
+//! acknowledged write, and must not report any loss.
 //!
 //! By default only a sample of the operations fails. `cargo xtask sweep` runs all of them.
 #![cfg(all(target_os = "linux", target_env = "gnu"))]
@@ -26,28 +25,89 @@ use gramme_storage::{BatchOp, EngineKind, OpenedStore, Options, Store, WriteBatc
 use rustix::io::Errno;
 
 const KEYS: u64 = 9;
-/// The number of writes that precede the workload.
-const INITIAL_WRITES: u64 = 12;
+/// The size of the runs in each tier, from the oldest to the newest.
+const TIER_BYTES: [usize; 3] = [240_000, 48_000, 3_000];
+/// The largest number of runs in a tier that are not merged.
+const UNMERGED_RUNS: u64 = 7;
 /// The distance between the failing operations of a sample.
-const SAMPLE_STRIDE: usize = 41;
+const SAMPLE_STRIDE: usize = 53;
 /// The number of concurrent workloads, which mostly wait.
 const THREADS: usize = 4;
 
-/// Returns the key of write number `write`, and its value unless it is a delete.
-fn nth_write(write: u64) -> (u64, Bytes, Option<Bytes>) {
-    let (hash, key) = object(&format!("key-{}", write % KEYS));
-    let size = if write.is_multiple_of(3) { 90_000 } else { 300 };
-    (hash, key, (write % 7 != 6).then(|| patched_value(hash, size, write)))
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Workload {
+    /// Recovery, the repair of a table, log rotation, checkpoints, compactions in several steps and the reclaiming of space.
+    Lifecycle,
+    /// A checkpoint that causes a merge in every tier. Each run has two writes: a change of an older row, and a new row.
+    Tiers,
 }
 
-fn options(store: &Path) -> Options {
-    let engine =
-        store.file_name().and_then(|name| name.to_str()?.parse().ok()).expect("the name of an engine");
-    common::options(engine)
+impl Workload {
+    const ALL: [Self; 2] = [Self::Lifecycle, Self::Tiers];
+
+    /// Returns the number of writes that precede the workload.
+    const fn initial_writes(self) -> u64 {
+        match self {
+            Self::Lifecycle => 12,
+            Self::Tiers => 2 * UNMERGED_RUNS * TIER_BYTES.len() as u64,
+        }
+    }
+
+    /// Returns the key of write number `write`, and its value unless it is a delete.
+    fn nth_write(self, write: u64) -> (u64, Bytes, Option<Bytes>) {
+        let tier = ((write / 2 / UNMERGED_RUNS) as usize).min(TIER_BYTES.len() - 1);
+        let (number, size) = match self {
+            Self::Tiers if write % 2 == 1 => (KEYS + write, Some(TIER_BYTES[tier])),
+            _ if write % 7 == 6 => (write % KEYS, None),
+            Self::Lifecycle if write.is_multiple_of(3) => (write % KEYS, Some(90_000)),
+            _ => (write % KEYS, Some(300)),
+        };
+        let (hash, key) = object(&format!("key-{number}"));
+        (hash, key, size.map(|size| patched_value(hash, size, write)))
+    }
+
+    fn options(self, store: &Path) -> Options {
+        let engine =
+            store.file_name().and_then(|name| name.to_str()?.parse().ok()).expect("the name of an engine");
+        match self {
+            Self::Lifecycle => common::options(engine),
+            // All runs that are much smaller than a checkpoint would be in one tier.
+            Self::Tiers => Options { checkpoint_bytes: 32_000, ..common::options(engine) },
+        }
+    }
+
+    /// Creates the store from which the workload starts.
+    fn prepare(self, path: &Path) {
+        let options = self.options(path);
+        let mut writes = 0;
+        Store::create(path, [1; 16], &options).expect("a new store");
+        let mut run = Run::start(self, path, options, &mut writes).expect("a store");
+        if self == Self::Tiers {
+            for _ in 0..self.initial_writes() / 2 {
+                run.write(2).expect("no fault");
+                run.store.checkpoint();
+            }
+            drop(run);
+            assert_eq!(tables(path).len() as u64, self.initial_writes() / 2, "runs were merged early");
+        } else {
+            run.write(KEYS)
+                .and_then(|()| run.checkpoint())
+                .and_then(|()| run.write(self.initial_writes() - KEYS))
+                .expect("no fault");
+            run.store.report_corruption("the workload starts with a repair");
+            drop(run);
+            if options.engine == Some(EngineKind::Fjall) {
+                // The trailer holds no rows.
+                flip(&tables(path)[0], |table| table.len() - 20);
+            }
+        }
+        fs::remove_file(path.join("RESERVE")).expect("a reserve");
+    }
 }
 
 /// One run of a store, which prints its writes. Its methods return `None` if the fault has ended the run.
 struct Run<'a> {
+    workload: Workload,
     store: Store,
     watcher: CommitWatcher,
     leaves: Leaves,
@@ -55,7 +115,7 @@ struct Run<'a> {
 }
 
 impl<'a> Run<'a> {
-    fn start(path: &Path, options: Options, writes: &'a mut u64) -> Option<Self> {
+    fn start(workload: Workload, path: &Path, options: Options, writes: &'a mut u64) -> Option<Self> {
         println!("open");
         let watcher = CommitWatcher::default();
         let opened = Store::open(path, options, watcher.hooks(|_| ()))
@@ -70,13 +130,13 @@ impl<'a> Run<'a> {
             "a repair that has failed must not restart the store at once"
         );
         opened.store.clear_corruption_marker();
-        Some(Self { leaves: leaves_of(&opened), store: opened.store, watcher, writes })
+        Some(Self { workload, leaves: leaves_of(&opened), store: opened.store, watcher, writes })
     }
 
     fn write(&mut self, count: u64) -> Option<()> {
         for _ in 0..count {
             let write = *self.writes;
-            let (hash, key, new) = nth_write(*self.writes);
+            let (hash, key, new) = self.workload.nth_write(write);
             let old = self.store.get(&name(hash, &key)).ok()?;
             let mut ops = change(&mut self.leaves, hash, &key, old.as_ref(), new);
             ops.push(BatchOp::Meta { name: write.to_string().into(), value: Bytes::new() });
@@ -114,10 +174,20 @@ impl<'a> Run<'a> {
     }
 }
 
-/// The child process.
-fn run_workload(path: &Path) {
-    let options = options(path);
-    let mut writes = INITIAL_WRITES;
+fn run_tiers(path: &Path) -> Option<()> {
+    let workload = Workload::Tiers;
+    let mut writes = workload.initial_writes();
+    let mut run = Run::start(workload, path, workload.options(path), &mut writes)?;
+    run.write(2)?;
+    run.checkpoint()?;
+    run.wait(|| run.store.stats().engine_compactions >= TIER_BYTES.len() as u64)?;
+    run.write(1)
+}
+
+fn run_lifecycle(path: &Path) {
+    let workload = Workload::Lifecycle;
+    let options = workload.options(path);
+    let mut writes = workload.initial_writes();
     let is_fjall = options.engine == Some(EngineKind::Fjall);
     let compact = |mut run: Run<'_>| {
         for _ in 0..7 {
@@ -140,9 +210,10 @@ fn run_workload(path: &Path) {
         run.wait(|| !is_fjall || run.store.stats().engine_compactions > 2)?;
         run.write(1).map(|()| run.store.close())
     };
-    Run::start(path, options, &mut writes).and_then(compact);
-    Run::start(path, short_of_space(options, path), &mut writes).and_then(reclaim);
-    Run::start(path, Options { table_bytes: 240_000, ..options }, &mut writes).and_then(merge_in_steps);
+    Run::start(workload, path, options, &mut writes).and_then(compact);
+    Run::start(workload, path, short_of_space(options, path), &mut writes).and_then(reclaim);
+    Run::start(workload, path, Options { table_bytes: 240_000, ..options }, &mut writes)
+        .and_then(merge_in_steps);
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -157,31 +228,22 @@ struct Fault {
 struct Sweep {
     directory: tempfile::TempDir,
     engine: String,
+    workload: Workload,
 }
 
 impl Sweep {
-    /// Compiles the library, and creates the store from which every workload starts.
-    fn new(engine: &str) -> Self {
-        let sweep = Self { directory: tempfile::tempdir().expect("a directory"), engine: engine.to_owned() };
+    /// Compiles the library, and creates the store from which every run of the workload starts.
+    fn new(engine: &str, workload: Workload) -> Self {
+        let sweep = Self {
+            directory: tempfile::tempdir().expect("a directory"),
+            engine: engine.to_owned(),
+            workload,
+        };
         let mut cc = Command::new("cc");
         cc.args(["-shared", "-fPIC", "tests/sweep.c", "-ldl", "-o"])
             .arg(sweep.directory.path().join("sweep.so"));
         assert!(cc.status().expect("a C compiler").success());
-        let path = sweep.directory.path().join(engine);
-        let mut writes = 0;
-        Store::create(&path, [1; 16], &options(&path)).expect("a new store");
-        let mut run = Run::start(&path, options(&path), &mut writes).expect("a store");
-        run.write(KEYS)
-            .and_then(|()| run.checkpoint())
-            .and_then(|()| run.write(INITIAL_WRITES - KEYS))
-            .expect("no fault");
-        run.store.report_corruption("the workload starts with a repair");
-        drop(run);
-        fs::remove_file(path.join("RESERVE")).expect("a reserve");
-        if engine == "fjall" {
-            // The trailer holds no rows.
-            flip(&tables(&path)[0], |table| table.len() - 20);
-        }
+        workload.prepare(&sweep.directory.path().join(engine));
         sweep
     }
 
@@ -200,6 +262,7 @@ impl Sweep {
             .envs([
                 ("FAULT_ERRNO", fault.errno.raw_os_error().to_string()),
                 ("FAULT_AT", fault.at.to_string()),
+                ("FAULT_WORKLOAD", (self.workload as usize).to_string()),
             ])
             .envs(fault.lasts.then_some(("FAULT_LASTS", "1")))
             .output()
@@ -209,7 +272,7 @@ impl Sweep {
         let exited = exited
             .ok_or_else(|| format!("{}: {}", child.status, String::from_utf8_lossy(&child.stderr).trim()));
         let operation = output.lines().find(|line| line.starts_with("fault ")).unwrap_or("no fault");
-        let checked = check_store(&path, &output)
+        let checked = check_store(self.workload, &path, &output)
             .and(exited)
             .and_then(|()| self.check_reaction(fault, operation, &output));
         checked.map_err(|reason| format!("{fault:?}, {operation}: {reason}"))?;
@@ -248,15 +311,20 @@ fn check_no_loss(opened: &OpenedStore) -> Result<(), String> {
 }
 
 /// Checks that the store has every acknowledged write, and no part of any write that it lacks.
-fn check_store(path: &Path, output: &str) -> Result<(), String> {
-    let opened = Store::open(path, options(path), CommitWatcher::default().hooks(|_| ()));
+fn check_store(workload: Workload, path: &Path, output: &str) -> Result<(), String> {
+    let opened = Store::open(path, workload.options(path), CommitWatcher::default().hooks(|_| ()));
     let opened = opened.map_err(|error| format!("the store does not open: {error}"))?;
     check_no_loss(&opened)?;
     let is_stored = |write: &u64| opened.meta.contains_key(write.to_string().as_bytes());
-    if let Some(write) = (0..INITIAL_WRITES).chain(numbers(output, "ack ")).find(|write| !is_stored(write)) {
+    if let Some(write) =
+        (0..workload.initial_writes()).chain(numbers(output, "ack ")).find(|write| !is_stored(write))
+    {
         return Err(format!("write {write} is lost"));
     }
-    let writes = (0..INITIAL_WRITES).chain(numbers(output, "submit ")).filter(is_stored).map(nth_write);
+    let writes = (0..workload.initial_writes())
+        .chain(numbers(output, "submit "))
+        .filter(is_stored)
+        .map(|write| workload.nth_write(write));
     for (name, value) in
         writes.map(|(hash, key, value)| (name(hash, &key), value)).collect::<BTreeMap<_, _>>()
     {
@@ -270,10 +338,23 @@ fn check_store(path: &Path, output: &str) -> Result<(), String> {
 #[test]
 fn store_survives_the_failure_of_any_file_operation() {
     if let Some(path) = env::var_os("FAULT_DIR") {
-        return run_workload(Path::new(&path));
+        let number = env::var("FAULT_WORKLOAD").ok().and_then(|number| number.parse::<usize>().ok());
+        return match Workload::ALL[number.expect("a workload")] {
+            Workload::Lifecycle => run_lifecycle(Path::new(&path)),
+            Workload::Tiers => _ = run_tiers(Path::new(&path)),
+        };
     }
     let full = env::var("GRAMME_FULL_SWEEP").ok();
-    let sweep = Sweep::new(full.as_deref().unwrap_or("fjall"));
+    let engine = full.as_deref().unwrap_or("fjall");
+    let sample_stride = gramme_base::test_size!(quick: 31 * SAMPLE_STRIDE, full: SAMPLE_STRIDE);
+    let stride = if full.is_some() { 1 } else { sample_stride };
+    if engine == "fjall" {
+        fail_operations(&Sweep::new(engine, Workload::Tiers), stride);
+    }
+    fail_operations(&Sweep::new(engine, Workload::Lifecycle), stride);
+}
+
+fn fail_operations(sweep: &Sweep, stride: usize) {
     let mut faults = Vec::new();
     for errno in [Errno::IO, Errno::NOSPC] {
         let output = sweep.run(Fault { errno, at: u32::MAX.into(), lasts: false }).expect("no fault");
@@ -283,11 +364,7 @@ fn store_survives_the_failure_of_any_file_operation() {
         println!("{operations} operations can fail with: {errno}");
         faults.extend((1..=operations).flat_map(|at| [false, true].map(|lasts| Fault { errno, at, lasts })));
     }
-    let faults = faults.into_iter().step_by(if full.is_some() {
-        1
-    } else {
-        gramme_base::test_size!(quick: 31 * SAMPLE_STRIDE, full: SAMPLE_STRIDE)
-    });
+    let faults = faults.into_iter().step_by(stride);
     let count = faults.len();
     let faults = Mutex::new(faults);
     let run = || {
@@ -298,6 +375,6 @@ fn store_survives_the_failure_of_any_file_operation() {
     let failures: usize = thread::scope(|scope| {
         [(); THREADS].map(|()| scope.spawn(run)).map(|thread| thread.join().expect("no panic")).iter().sum()
     });
-    println!("{count} fault points, {failures} failed");
+    println!("{:?}: {count} fault points, {failures} failed", sweep.workload);
     assert_eq!(failures, 0);
 }
