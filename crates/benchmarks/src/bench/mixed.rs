@@ -21,7 +21,12 @@ struct Load {
     cpu_time: Duration,
 }
 
-pub(super) fn run(programs: &[Program<'_>], keys: usize, rounds: usize) -> anyhow::Result<()> {
+pub(super) fn run(
+    programs: &[Program<'_>],
+    keys: usize,
+    write_percent: u32,
+    rounds: usize,
+) -> anyhow::Result<()> {
     let mut clusters = Vec::new();
     for program in programs {
         eprintln!("{}: writing and reading {keys} keys", program.name);
@@ -33,7 +38,7 @@ pub(super) fn run(programs: &[Program<'_>], keys: usize, rounds: usize) -> anyho
         clusters.push(cluster);
     }
     let mut loads = clusters.into_iter().map(Load::new).collect::<anyhow::Result<Vec<_>>>()?;
-    let samples = take_turns(&mut loads, rounds, |load| load.run_slice(keys))?;
+    let samples = take_turns(&mut loads, rounds, |load| load.run_slice(keys, write_percent))?;
     let mut table = markdown([
         "server",
         "CPU µs/op",
@@ -74,10 +79,11 @@ impl Load {
         Ok(Self { cluster, connections, cpu_time })
     }
 
-    fn run_slice(&mut self, keys: usize) -> anyhow::Result<Sample> {
+    fn run_slice(&mut self, keys: usize, write_percent: u32) -> anyhow::Result<Sample> {
         let started_at = Instant::now();
         let mut operations = 0;
-        let next = |sent: usize| (sent == 0 || started_at.elapsed() < SLICE).then(|| request(keys));
+        let next =
+            |sent: usize| (sent == 0 || started_at.elapsed() < SLICE).then(|| request(keys, write_percent));
         let sample = Sample::from_run(&[], || {
             self.connections.run_closed_loop(next).inspect(|latencies| operations = latencies.len())
         })?;
@@ -88,9 +94,9 @@ impl Load {
     }
 }
 
-fn request(keys: usize) -> Request {
+fn request(keys: usize, write_percent: u32) -> Request {
     let name = key(rand::random_range(0..keys));
-    match rand::random::<bool>() {
+    match rand::random_ratio(write_percent, 100) {
         true => Request::new(&["SET", &name, random_value()]),
         false => Request::new(&["GET", &name]),
     }

@@ -85,13 +85,16 @@ enum BenchCommand {
         #[arg(long, default_value = "15")]
         rounds: NonZeroUsize,
     },
-    /// Measure the CPU time of half GET and half SET on random keys of 1 kB, on one node
+    /// Measure the CPU time of GET and SET on random keys of 1 kB, on one node
     Mixed {
         #[command(flatten)]
         comparison: Comparison,
         /// Number of keys
         #[arg(long, default_value = "200000")]
         keys: NonZeroUsize,
+        /// Percentage of SET among the commands
+        #[arg(long, default_value_t = 50, value_parser = clap::value_parser!(u32).range(0..=100))]
+        write_percent: u32,
         /// Number of slices for each server
         #[arg(long, default_value = "60")]
         rounds: NonZeroUsize,
@@ -174,8 +177,8 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
         Some(BenchCommand::Requests { comparison, rounds }) => {
             requests::run(&comparison.programs(&gramme()?), rounds.get())
         }
-        Some(BenchCommand::Mixed { comparison, keys, rounds }) => {
-            mixed::run(&comparison.programs(&gramme()?), keys.get(), rounds.get())
+        Some(BenchCommand::Mixed { comparison, keys, write_percent, rounds }) => {
+            mixed::run(&comparison.programs(&gramme()?), keys.get(), *write_percent, rounds.get())
         }
         Some(BenchCommand::Memory { against }) => memory::run(&gramme()?, against.as_deref()),
         Some(BenchCommand::Collections { comparison, rounds }) => {
