@@ -126,6 +126,9 @@ async fn node_that_starts_during_network_partition_is_isolated() {
     cluster.client_via(0).await.unwrap().bucket("carts").put("ann", "pen").await.unwrap();
     let minority = cluster.client_via(2).await.unwrap().bucket("carts");
     assert!(minority.get("ann").timeout(SHORT_TIMEOUT).await.is_err());
+    // The node answers from its own replica only after it has given up on its peers.
+    let local = minority.get("ann").r(Quorum::One).timeout(SHORT_TIMEOUT).await;
+    assert!(!local.is_ok_and(|response| response.values().next().is_some()));
 
     // A stopped node does not keep `heal` waiting.
     cluster.stop_node(1).await.unwrap();

@@ -409,23 +409,19 @@ fn damage_is_reported_and_repaired(cluster: &TestCluster, saved: &str) -> anyhow
 #[test]
 fn restore_reads_missing_keys_once() -> anyhow::Result<()> {
     supervise!();
-    let cluster = TestCluster::builder(3).start()?;
-    let saved = text(&cluster.state.path().join("saved"));
-    let paths = || (0..50).map(|number| format!("/types/lww/buckets/b/keys/{number}?w=all"));
-    for path in paths() {
-        cluster.http(0).put(&path, &[], b"v")?.assert_status(204)?;
+    let source = TestCluster::start(1)?;
+    let saved = text(&source.state.path().join("saved"));
+    for number in 0..50 {
+        source.http(0).put(&format!("/types/lww/buckets/b/keys/{number}"), &[], b"v")?.assert_status(204)?;
     }
-    cluster.run(&["backup", "--create", &saved])?;
-    for path in paths() {
-        cluster.http(0).send("DELETE", &path, &[], &[])?.assert_status(204)?;
-    }
-    let remote_reads =
-        || (0..3).map(|at| cluster.http(at).stat("replica_reads_total")).sum::<anyhow::Result<u64>>();
-    let before = remote_reads()?;
-    expect(&cluster, &["restore", &saved, "--all"], 0, "50 keys written")?;
-    // Each read asks both other owners, and asks again if only some have collected the tombstone.
-    let reads = remote_reads()? - before;
-    ensure!((100..200).contains(&reads), "{reads} reads");
+    source.run(&["backup", "--create", &saved])?;
+    let cluster = TestCluster::start(3)?;
+    expect(&cluster, &["restore", &saved], 0, "50 keys written")?;
+    let total = |name| (0..3).map(|at| cluster.http(at).stat(name)).sum::<anyhow::Result<u64>>();
+    // Statistics are published periodically. Those that count a key also count the read before its write.
+    wait_for("all replicas are counted", || total("keys").is_ok_and(|keys| keys == 150))?;
+    let reads = total("replica_reads_total")?;
+    ensure!(reads == 100, "{reads} reads, instead of one from each other owner");
     Ok(())
 }
 
