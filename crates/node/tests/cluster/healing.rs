@@ -208,6 +208,7 @@ fn both_sides_catch_up_after_network_partition() -> anyhow::Result<()> {
     }
     cluster.proxy().heal();
     wait_until_converged(&nodes, REPLICAS * 2 * KEYS)?;
+    // The side that notices the healing first gets no replies at first, and counts its keys only after sending them again.
     for side in [majority, minority] {
         wait_for("each side delivers missed keys", || {
             has_positive_stat(side, "catch_up_keys_delivered_total")

@@ -3,6 +3,7 @@
 //! Missed writes are spread over all Merkle leaves, so an exchange would list every key to find them. Hints on the coordinator
 //! would double its writes, and tombstone GC, recovery and backups would have to wait for them. But the coordinator is an owner
 //! and has the data. It therefore records only the keys, in memory, and later sends their current rows as ordinary repairs.
+//! It reads them in disk order and as concurrently as an exchange, so it does a subset of the work of a listing.
 //!
 //! No guarantee depends on this. The peer counts as stale until an exchange has completed, so a backlog can be discarded at any
 //! time, and is discarded whenever its delivery has a lasting problem.
@@ -14,25 +15,32 @@ use gramme_api::HashedKey;
 use gramme_base::TokenBucket;
 use gramme_cluster::ClusterState;
 use gramme_gossip::MemberState;
-use gramme_object::{Key, Object};
+use gramme_object::Object;
 use gramme_quorum::ReplicaError;
 use gramme_ring::NodeId;
-use gramme_shard::ShardContext;
+use gramme_shard::{MAX_REPLY_BYTES, ShardContext};
 use gramme_step::{Instant, LoadFailed, RequestId, ScanPage, ScanRange, ScanWaiter, StepContext};
 
 use super::leaf::{RESPONSE_TIMEOUT_US, send_repair};
 use super::missed_keys::MissedKeys;
-use super::pause::{NOTICE_INTERVAL_US, send_notice};
+use super::pause::{NOTICE_INTERVAL_US, Pace, send_notice};
+use super::peer::MAX_COMPARISONS;
 
 /// The number of missed writes below which an exchange lists so few leaves that pausing it does not pay.
 const MIN_WRITES: u64 = 32;
-/// The number of keys that are read at a time.
-const PAGE_KEYS: usize = 64;
+/// The number of keys in one read.
+const PAGE_KEYS: usize = 32;
 /// The limits for the repairs in flight to one peer. The last row can exceed the size.
 const MAX_WINDOW_ROWS: usize = 512;
 const MAX_WINDOW_BYTES: usize = 2 << 20;
 /// The number of rows by which a reduced window grows with each tick.
 const WINDOW_STEP_ROWS: usize = 32;
+/// The window for a nearby peer. More rows would only queue there, ahead of the writes of clients.
+const NEARBY_WINDOW_ROWS: usize = 64;
+/// The round-trip time for which the window of a distant peer has one row, in microseconds.
+const ROUND_TRIP_US_PER_ROW: u64 = 250;
+/// The initial time after which an unanswered row is sent again, in microseconds.
+const RESEND_AFTER_US: u64 = 1_000_000;
 
 /// The missed writes of all peers in one shard.
 #[derive(Debug, Default)]
@@ -59,24 +67,34 @@ enum Stage {
 
 #[derive(Debug, Default)]
 struct Delivery {
-    /// The keys that were taken from the backlog and whose rows have not arrived.
-    unread: VecDeque<Key>,
-    /// The ID of the read of the first page of `unread`, while it is in flight.
-    read: Option<u64>,
+    /// The keys that were taken from the backlog and wait for a read.
+    unread: VecDeque<HashedKey>,
+    /// The keys of the reads in flight, by ID.
+    reads: BTreeMap<u64, Vec<HashedKey>>,
     unsent: VecDeque<Row>,
-    in_flight: BTreeMap<RequestId, Row>,
+    in_flight: BTreeMap<RequestId, SentRow>,
     in_flight_bytes: usize,
     window_rows: usize,
-    /// The time at which the last read started or the peer last stored a row.
+    /// The shortest time in which the peer has stored a row, in microseconds.
+    round_trip_us: Option<u64>,
+    resend_after_us: u64,
+    pace: Pace,
+    /// The time at which the delivery began to wait or the peer last stored a row.
     progress_at: Instant,
     next_tick_at: Instant,
 }
 
 #[derive(Debug)]
 struct Row {
-    key: Key,
+    hashed_key: HashedKey,
     stored: Bytes,
     read_at: Instant,
+}
+
+#[derive(Debug)]
+struct SentRow {
+    row: Row,
+    sent_at: Instant,
 }
 
 impl CatchUp {
@@ -84,11 +102,7 @@ impl CatchUp {
     pub(super) fn record(&mut self, local: &mut ShardContext<'_>, peer: NodeId, hashed_key: &HashedKey) {
         let backlog = self.backlogs.entry(peer).or_default();
         if !is_alive(local.cluster, peer) {
-            backlog.suspend(local.cluster);
-        }
-        // A delivery to an overloaded peer would otherwise never end.
-        if matches!(backlog.stage, Stage::Delivering(_)) {
-            return;
+            backlog.suspend();
         }
         backlog.writes += 1;
         local.cx.stats.catch_up_writes_over_limit += u64::from(!backlog.keys.insert(hashed_key));
@@ -109,14 +123,27 @@ impl CatchUp {
         self.backlogs.values().map(|backlog| backlog.keys.bytes()).sum()
     }
 
-    pub(super) fn on_peer_down(&mut self, cluster: &ClusterState, peer: NodeId) {
+    pub(super) fn on_peer_down(&mut self, peer: NodeId) {
         if let Some(backlog) = self.backlogs.get_mut(&peer) {
-            backlog.suspend(cluster);
+            backlog.suspend();
+        }
+    }
+
+    /// Discards the keys of `peer` unless their delivery is due or keeps pace. The exchange may have started before their
+    /// writes, or have skipped the partitions of a peer that has just restarted.
+    pub(super) fn on_exchange_completed(&mut self, peer: NodeId, now: Instant) {
+        let is_needed = self.backlogs.get(&peer).is_some_and(|backlog| match &backlog.stage {
+            Stage::Undetected => false,
+            Stage::Outage => backlog.writes >= MIN_WRITES,
+            Stage::Delivering(delivery) => !delivery.pace.is_behind(now),
+        });
+        if !is_needed {
+            self.discard(peer);
         }
     }
 
     /// Leaves the remaining keys of `peer` to the exchanges.
-    pub(super) fn discard(&mut self, peer: NodeId) {
+    fn discard(&mut self, peer: NodeId) {
         self.backlogs.remove(&peer);
     }
 
@@ -134,17 +161,17 @@ impl CatchUp {
         number: u64,
         result: Result<ScanPage, LoadFailed>,
     ) {
-        let Some(delivery) = self.delivery_to(peer).filter(|delivery| delivery.read == Some(number)) else {
-            return;
-        };
+        let Some(delivery) = self.delivery_to(peer) else { return };
+        let Some(keys) = delivery.reads.remove(&number) else { return };
         let Ok(page) = result else { return self.discard(peer) };
-        delivery.read = None;
-        let last = page.next.and_then(|last| delivery.unread.iter().position(|key| *key == last.key));
-        let count = last.map_or(PAGE_KEYS.min(delivery.unread.len()), |last| last + 1);
-        delivery.unread.drain(..count);
+        if let Some(last) = page.next {
+            for hashed_key in keys.into_iter().rev().take_while(|hashed_key| *hashed_key != last) {
+                delivery.unread.push_front(hashed_key);
+            }
+        }
         for (hashed_key, stored) in page.rows {
             if Object::decode(&stored).is_ok_and(|object| !object.versions().is_empty()) {
-                delivery.unsent.push_back(Row { key: hashed_key.key, stored, read_at: now });
+                delivery.unsent.push_back(Row { hashed_key, stored, read_at: now });
             }
         }
     }
@@ -158,20 +185,25 @@ impl CatchUp {
         failure: Option<ReplicaError>,
     ) -> bool {
         let Some(delivery) = self.delivery_to(peer) else { return false };
-        let Some(row) = delivery.in_flight.remove(&id) else { return false };
+        let Some(SentRow { row, sent_at }) = delivery.in_flight.remove(&id) else { return false };
         delivery.in_flight_bytes -= row.stored.len();
         match failure {
-            None | Some(ReplicaError::Unverified) => {
+            // The peer stored the row, whether or not its replica is quorum-eligible.
+            None | Some(ReplicaError::Recovering | ReplicaError::Unverified) => {
                 cx.stats.catch_up_keys_delivered += 1;
                 delivery.progress_at = cx.now.monotonic;
+                delivery.pace.advance(cx, row.hashed_key.hash);
+                let elapsed = cx.now.monotonic.since(sent_at);
+                delivery.round_trip_us = Some(delivery.round_trip_us.unwrap_or(elapsed).min(elapsed));
             }
-            // These errors may affect only this key.
-            Some(ReplicaError::Rejected | ReplicaError::TooLarge | ReplicaError::Disk) => {}
+            // These errors may affect only this key or its partition.
+            Some(
+                ReplicaError::Rejected | ReplicaError::TooLarge | ReplicaError::Disk | ReplicaError::NotOwner,
+            ) => {}
             Some(ReplicaError::Overloaded | ReplicaError::Down | ReplicaError::StaleEpoch) => {
-                delivery.window_rows = delivery.window_rows.min(delivery.in_flight.len());
-                delivery.unsent.push_front(row);
+                delivery.retry(row);
             }
-            // For example, the peer's disk is full, or it is recovering and fetches the rows itself.
+            // For example, the peer's disk is full.
             Some(_) => self.discard(peer),
         }
         true
@@ -191,7 +223,7 @@ impl CatchUp {
     /// Returns the time of the next tick, or of the next read that waits for the rate limit.
     pub(super) fn next_timer(&self, token_bucket: &TokenBucket) -> Option<Instant> {
         let due = self.backlogs.values().filter_map(|backlog| match &backlog.stage {
-            Stage::Delivering(delivery) if delivery.needs_page() => {
+            Stage::Delivering(delivery) if delivery.needs_page() && delivery.reads.is_empty() => {
                 Some(delivery.next_tick_at.min(Instant(token_bucket.ready_at())))
             }
             Stage::Delivering(delivery) => Some(delivery.next_tick_at),
@@ -203,11 +235,14 @@ impl CatchUp {
 
 impl Backlog {
     /// Records that the peer is unreachable, and takes back the keys of an unfinished delivery.
-    fn suspend(&mut self, cluster: &ClusterState) {
+    fn suspend(&mut self) {
         if let Stage::Delivering(delivery) = std::mem::replace(&mut self.stage, Stage::Outage) {
-            let Delivery { unread, unsent, in_flight, .. } = *delivery;
-            for key in in_flight.into_values().chain(unsent).map(|row| row.key).chain(unread) {
-                self.keys.insert(&cluster.map.hash_key(key));
+            let Delivery { unread, reads, unsent, in_flight, .. } = *delivery;
+            let rows = in_flight.into_values().map(|sent| sent.row).chain(unsent);
+            for hashed_key in
+                rows.map(|row| row.hashed_key).chain(reads.into_values().flatten()).chain(unread)
+            {
+                self.keys.insert(&hashed_key);
             }
         }
     }
@@ -216,61 +251,100 @@ impl Backlog {
     fn drive(&mut self, local: &mut ShardContext<'_>, peer: NodeId, token_bucket: &TokenBucket) -> bool {
         let now = local.cx.now.monotonic;
         if !is_alive(local.cluster, peer) {
-            self.suspend(local.cluster);
+            self.suspend();
             return local.cluster.map.layout().is_member(peer);
         }
         if matches!(self.stage, Stage::Outage) && self.writes >= MIN_WRITES {
-            self.stage =
-                Stage::Delivering(Box::new(Delivery { window_rows: MAX_WINDOW_ROWS, ..Delivery::default() }));
+            self.stage = Stage::Delivering(Box::new(Delivery {
+                window_rows: MAX_WINDOW_ROWS,
+                resend_after_us: RESEND_AFTER_US,
+                pace: Pace::new(local.cx),
+                ..Delivery::default()
+            }));
         }
         let Stage::Delivering(delivery) = &mut self.stage else { return true };
         if delivery.is_waiting() && now.since(delivery.progress_at) >= RESPONSE_TIMEOUT_US {
             return false;
         }
-        while delivery.read.is_none()
-            && delivery.unread.len() < PAGE_KEYS
-            && let Some(keys) = self.keys.take_first_slice()
+        // Some keys must remain after the reads below have started.
+        while delivery.unread.len() <= MAX_COMPARISONS * PAGE_KEYS
+            && let Some(keys) = self.keys.take_first_slice(local.cluster)
         {
             delivery.unread.extend(keys);
         }
         if delivery.next_tick_at <= now {
             delivery.next_tick_at = now + NOTICE_INTERVAL_US;
+            delivery.retry_unanswered(now);
             delivery.window_rows = MAX_WINDOW_ROWS.min(delivery.window_rows + WINDOW_STEP_ROWS);
-            // Exchanges do not wait for the last replies, which may be lost.
-            if !delivery.unread.is_empty() || !delivery.unsent.is_empty() {
+            if delivery.has_work() && !delivery.pace.is_behind(now) {
                 send_notice(local.cx, peer, peer);
             }
         }
         delivery.send_rows(local, peer);
-        if delivery.needs_page() && token_bucket.has_tokens() {
+        // As in an exchange, each read in flight reserves the tokens for a full page.
+        while delivery.needs_page()
+            && token_bucket.has_tokens()
+            && token_bucket.available() >= (delivery.reads.len() * MAX_REPLY_BYTES) as u64
+        {
             delivery.read_page(local, peer);
         }
         debug_assert!(self.keys.is_empty() || !delivery.unread.is_empty(), "the delivery would end early");
-        delivery.is_waiting() || !delivery.unread.is_empty()
+        delivery.has_work()
     }
 }
 
 impl Delivery {
     /// Returns `true` if the delivery is waiting for the disk or the peer.
     fn is_waiting(&self) -> bool {
-        self.read.is_some() || !self.unsent.is_empty() || !self.in_flight.is_empty()
+        !self.reads.is_empty() || !self.unsent.is_empty() || !self.in_flight.is_empty()
+    }
+
+    fn has_work(&self) -> bool {
+        self.is_waiting() || !self.unread.is_empty()
     }
 
     fn needs_page(&self) -> bool {
-        self.read.is_none() && self.unsent.is_empty() && !self.unread.is_empty()
+        self.reads.len() < MAX_COMPARISONS && self.unsent.is_empty() && !self.unread.is_empty()
     }
 
     fn read_page(&mut self, local: &mut ShardContext<'_>, peer: NodeId) {
         let number = local.cx.next_id();
-        self.read = Some(number);
-        self.progress_at = local.cx.now.monotonic;
-        let keys =
-            self.unread.iter().take(PAGE_KEYS).map(|key| local.cluster.map.hash_key(key.clone())).collect();
+        if !self.is_waiting() {
+            self.progress_at = local.cx.now.monotonic;
+        }
+        let count = PAGE_KEYS.min(self.unread.len());
+        let keys: Vec<_> = self.unread.drain(..count).collect();
+        self.reads.insert(number, keys.clone());
         local.store.scan(local.cx, ScanRange::Keys(keys), None, ScanWaiter::CatchUp(number, peer));
     }
 
+    /// Queues a row that is no longer in flight again, and reduces the window.
+    fn retry(&mut self, row: Row) {
+        self.window_rows = self.window_rows.min(self.in_flight.len());
+        self.unsent.push_front(row);
+    }
+
+    /// Retries the rows whose replies are overdue.
+    ///
+    /// The two ends of a connection notice the end of a network partition at different times. Until the peer does, it
+    /// cannot reply, so the whole first window often stays unanswered.
+    fn retry_unanswered(&mut self, now: Instant) {
+        let timeout = self.resend_after_us;
+        while let Some(oldest) = self.in_flight.first_entry()
+            && now.since(oldest.get().sent_at) >= timeout
+        {
+            let row = oldest.remove().row;
+            self.in_flight_bytes -= row.stored.len();
+            self.retry(row);
+            // The peer or the link may only be slow.
+            self.resend_after_us = RESPONSE_TIMEOUT_US.min(2 * timeout);
+        }
+    }
+
     fn send_rows(&mut self, local: &mut ShardContext<'_>, peer: NodeId) {
-        while self.in_flight.len() < self.window_rows
+        let link_rows =
+            NEARBY_WINDOW_ROWS.max((self.round_trip_us.unwrap_or(0) / ROUND_TRIP_US_PER_ROW) as usize);
+        while self.in_flight.len() < self.window_rows.min(link_rows)
             && self.in_flight_bytes < MAX_WINDOW_BYTES
             && let Some(row) = self.unsent.pop_front()
         {
@@ -279,14 +353,14 @@ impl Delivery {
                 continue;
             }
             // The layout may have changed since the write.
-            let hashed_key = local.cluster.map.hash_key(row.key.clone());
+            let hashed_key = local.cluster.map.hash_key(row.hashed_key.key.clone());
             let is_shared = local.store.owns(hashed_key.partition)
                 && local.cluster.map.layout().is_any_owner(hashed_key.partition, peer);
             if is_shared && !local.collect_if_dead(peer, &hashed_key, &row.stored) {
                 let id = send_repair(local, peer, &hashed_key, row.stored.clone());
                 local.cx.stats.catch_up_sent_bytes += row.stored.len() as u64;
                 self.in_flight_bytes += row.stored.len();
-                self.in_flight.insert(id, row);
+                self.in_flight.insert(id, SentRow { row, sent_at: local.cx.now.monotonic });
             }
         }
     }

@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use gramme_api::HashedKey;
+use gramme_cluster::ClusterState;
 use gramme_object::Key;
 
 /// The number of hash bits that select a slice.
@@ -67,12 +68,15 @@ impl MissedKeys {
         true
     }
 
-    /// Removes the first slice, and returns its distinct keys.
-    pub(super) fn take_first_slice(&mut self) -> Option<Vec<Key>> {
+    /// Removes the first slice, and returns its distinct keys in the order of their rows on disk.
+    pub(super) fn take_first_slice(&mut self, cluster: &ClusterState) -> Option<Vec<HashedKey>> {
         let (_, slice) = self.slices.pop_first()?;
         self.bytes -= SLICE_OVERHEAD_BYTES + slice.capacity();
         let keys = distinct_keys(&slice).into_iter();
-        Some(keys.filter_map(|key| Key::from_bytes(Bytes::copy_from_slice(key)).ok()).collect())
+        let keys = keys.filter_map(|key| Key::from_bytes(Bytes::copy_from_slice(key)).ok());
+        let mut keys: Vec<_> = keys.map(|key| cluster.map.hash_key(key)).collect();
+        keys.sort_unstable();
+        Some(keys)
     }
 
     /// Discards the last slice, and ignores its keys from now on.

@@ -62,7 +62,7 @@ use lag::LagTracker;
 use leaf::{LeafComparison, RESPONSE_TIMEOUT_US, compared_key, send_repair};
 use order::enqueue_differing;
 use partitions::PartitionTable;
-use pause::{NOTICE_INTERVAL_US, send_notice};
+use pause::{NOTICE_INTERVAL_US, Pause, send_notice};
 use peer::{DigestKind, Exchange, PeerSchedule, RowRequest};
 use recovery::RecoveryProgress;
 use retirement::ActorRetirement;
@@ -87,6 +87,8 @@ pub struct AntiEntropy {
     token_bucket: TokenBucket,
     /// The anti-entropy schedule and current exchange of each reachable peer.
     peers: BTreeMap<NodeId, PeerSchedule>,
+    /// The pauses of the unreachable peers, so that a reconnect does not reset their limit.
+    saved_pauses: BTreeMap<NodeId, Pause>,
     lag: LagTracker,
     catch_up: CatchUp,
     /// The earliest time at which this node notifies its peers again that it is catching up.
@@ -117,6 +119,7 @@ impl Default for AntiEntropy {
         Self {
             token_bucket: TokenBucket::new(INITIAL_BYTES_PER_SECOND),
             peers: BTreeMap::new(),
+            saved_pauses: BTreeMap::new(),
             lag: LagTracker::default(),
             catch_up: CatchUp::default(),
             next_notice_at: Instant(0),
@@ -168,7 +171,8 @@ impl AntiEntropy {
     /// Schedules an exchange with a peer that has become reachable and may have missed writes.
     pub fn on_peer_up(&mut self, local: &mut ShardContext<'_>, peer: NodeId) {
         let now = local.cx.now.monotonic;
-        self.peers.entry(peer).or_insert_with(|| PeerSchedule::new(now)).mark_stale(now);
+        let pause = self.saved_pauses.remove(&peer).unwrap_or_default();
+        self.peers.entry(peer).or_insert_with(|| PeerSchedule::new(now, pause)).mark_stale(now);
         self.drive_catch_up(local);
     }
 
@@ -178,9 +182,10 @@ impl AntiEntropy {
         let now = local.cx.now.monotonic;
         self.lag.record_miss(peer, now, now);
         self.transfers.on_peer_down(peer);
-        self.catch_up.on_peer_down(local.cluster, peer);
-        if let Some(mut peer) = self.peers.remove(&peer) {
-            peer.stop(local.store);
+        self.catch_up.on_peer_down(peer);
+        if let Some(mut schedule) = self.peers.remove(&peer) {
+            schedule.stop(local.store);
+            self.saved_pauses.insert(peer, schedule.pause);
         }
     }
 
@@ -336,7 +341,7 @@ impl AntiEntropy {
         }
         for (id, peer) in &mut self.peers {
             if (is_local || *id == node) && self.transfers.pending_from(local, *id).next().is_none() {
-                peer.pause.on_notice(now);
+                peer.pause.on_notice(local.cx);
             }
         }
     }
@@ -519,11 +524,8 @@ impl AntiEntropy {
                 if !exchange.is_partial && !exchange.has_unrepaired {
                     self.lag.record_sync(id, exchange.started_at);
                 }
-                // An exchange skips the partitions of a peer that has just restarted, which must not end its delivery.
-                let needs_backlog =
-                    exchange.is_partial || exchange.has_unrepaired && self.catch_up.is_delivering();
-                if !needs_backlog {
-                    self.catch_up.discard(id);
+                if !exchange.is_partial {
+                    self.catch_up.on_exchange_completed(id, local.cx.now.monotonic);
                 }
                 peer.finish(local.cx.now.monotonic, local.store);
             }
@@ -868,7 +870,7 @@ impl AntiEntropy {
         if let Some(schedule) = self.peers.get_mut(&peer) {
             schedule.on_in_sync(now);
             self.lag.record_sync(peer, now);
-            self.catch_up.discard(peer);
+            self.catch_up.on_exchange_completed(peer, now);
         }
     }
 }

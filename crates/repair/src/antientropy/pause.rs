@@ -3,8 +3,11 @@
 //! Until then, most of its Merkle leaves differ, so an exchange would list most keys and send rows that are already on their
 //! way. Only that node knows all the senders. Each sender therefore sends it notices, which it passes on to its peers. A notice
 //! is valid only briefly, so a sender that fails needs no cleanup.
+//!
+//! Tombstone GC and health wait for exchanges, so a pause must not take longer than the listing that it saves. A sender of
+//! missed keys stops its notices when it falls behind a listing ([`Pace`]), and each node limits the total time ([`Pause`]).
 
-use gramme_ring::NodeId;
+use gramme_ring::{KeyHash, NodeId};
 use gramme_step::{Instant, StepContext};
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::CatchingUp;
@@ -13,8 +16,18 @@ use gramme_wire::peer::CatchingUp;
 pub(crate) const NOTICE_INTERVAL_US: u64 = 500_000;
 /// The time for which a notice pauses exchanges, in microseconds.
 const NOTICE_VALIDITY_US: u64 = 3 * NOTICE_INTERVAL_US;
-/// The time after which notices are ignored until an exchange has completed, in microseconds.
-const MAX_PAUSE_US: u64 = 3_600_000_000;
+/// The time by which a delivery may fall behind a listing, in microseconds.
+const GRACE_US: u64 = 10_000_000;
+/// The assumed time that an exchange needs for a key, apart from the rate limit, in microseconds.
+const LISTING_US_PER_KEY: u64 = 100;
+
+/// Estimates the time in which an exchange between healthy nodes lists this shard, in microseconds.
+///
+/// The current rate limit is no measure, because it is low on a slow node.
+fn listing_us(cx: &StepContext) -> u64 {
+    let bytes_per_ms = (cx.throttle.max_rate() >> cx.shard_range.depth) / 1_000;
+    cx.stats.keys * LISTING_US_PER_KEY + cx.stats.object_bytes / bytes_per_ms.max(1) * 1_000
+}
 
 /// Notifies the peer `to` that `node` is receiving missed writes.
 pub(crate) fn send_notice(cx: &mut StepContext, to: NodeId, node: NodeId) {
@@ -22,11 +35,38 @@ pub(crate) fn send_notice(cx: &mut StepContext, to: NodeId, node: NodeId) {
     cx.send(to, id, 0, PeerMessage::CatchingUp(CatchingUp { node }));
 }
 
+/// The progress of a delivery through the ring, compared with that of a listing.
+#[derive(Debug, Default)]
+pub(super) struct Pace {
+    /// The highest hash that was delivered.
+    position: u64,
+    behind_at: Instant,
+}
+
+impl Pace {
+    pub(super) fn new(cx: &StepContext) -> Self {
+        Self { position: cx.shard_range.range().0, behind_at: cx.now.monotonic + GRACE_US }
+    }
+
+    pub(super) fn is_behind(&self, now: Instant) -> bool {
+        self.behind_at <= now
+    }
+
+    pub(super) fn advance(&mut self, cx: &StepContext, hash: KeyHash) {
+        let Some(distance) = hash.0.checked_sub(self.position) else { return };
+        let shard_bits = u64::BITS - u32::from(cx.shard_range.depth);
+        let saved_us = ((u128::from(distance) * u128::from(listing_us(cx))) >> shard_bits) as u64;
+        self.position = hash.0;
+        // A fast start must not hide that the sender has become slow.
+        self.behind_at = (self.behind_at + saved_us).min(cx.now.monotonic + GRACE_US);
+    }
+}
+
 /// The time in which exchanges with one peer neither start nor continue.
 #[derive(Debug, Default)]
 pub(super) struct Pause {
-    /// The time of the first notice since the last completed exchange.
-    since: Option<Instant>,
+    /// The total length of the pauses since the last completed exchange, in microseconds.
+    spent_us: u64,
     until: Instant,
 }
 
@@ -35,12 +75,15 @@ impl Pause {
         self.until
     }
 
-    pub(super) fn on_notice(&mut self, now: Instant) {
-        let since = *self.since.get_or_insert(now);
-        self.until = (now + NOTICE_VALIDITY_US).min(since + MAX_PAUSE_US);
+    pub(super) fn on_notice(&mut self, cx: &StepContext) {
+        if self.spent_us < GRACE_US + listing_us(cx) {
+            let until = cx.now.monotonic + NOTICE_VALIDITY_US;
+            self.spent_us += until.since(self.until.max(cx.now.monotonic));
+            self.until = until;
+        }
     }
 
     pub(super) const fn on_exchange_completed(&mut self) {
-        self.since = None;
+        self.spent_us = 0;
     }
 }

@@ -32,7 +32,7 @@ const BACKOFF_US: Backoff<u64> = Backoff::new(2 * MIN_BACKOFF_US, 60_000_000);
 const MAX_EXTENSION_US: u64 = 15 * RESPONSE_TIMEOUT_US;
 
 /// The maximum number of ranges of Merkle leaves that one anti-entropy exchange compares concurrently.
-const MAX_COMPARISONS: usize = 4;
+pub(super) const MAX_COMPARISONS: usize = 4;
 /// The number of received bytes after which an exchange leaves the remaining awaited partitions to the next one.
 const MAX_RECEIVED_BYTES: u64 = 16 << 20;
 
@@ -119,7 +119,7 @@ pub(super) struct Exchange {
 
 impl PeerSchedule {
     /// Creates the anti-entropy schedule for a peer that may have missed writes up to `now`.
-    pub(super) fn new(now: Instant) -> Self {
+    pub(super) fn new(now: Instant, pause: Pause) -> Self {
         Self {
             next_exchange_at: now + MIN_BACKOFF_US,
             backoff: BACKOFF_US,
@@ -133,7 +133,7 @@ impl PeerSchedule {
             previous_seen_sets: BTreeMap::new(),
             hot_leaves: HotLeaves::default(),
             reports: ReportPoll::default(),
-            pause: Pause::default(),
+            pause,
         }
     }
 

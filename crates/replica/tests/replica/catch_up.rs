@@ -6,7 +6,7 @@ use bytes::Bytes;
 use gramme_api::{ClientPut, Response};
 use gramme_object::{Command, Key, Object, STRICT_TYPE};
 use gramme_ring::NodeId;
-use gramme_step::{Input, Limits, RequestId, StoredState};
+use gramme_step::{Input, Limits, RequestId, ScanPage, StoredState};
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{CatchingUp, Repair, ReplicaStatus, StrictReply};
 
@@ -15,6 +15,8 @@ use crate::health::run_exchanges;
 use crate::peers::SECOND;
 
 const KEYS: usize = 80;
+/// The number of repairs in flight to a nearby peer.
+const WINDOW: usize = 64;
 
 fn numbered(number: usize) -> Key {
     Key::new("default", "b", format!("{number}")).expect("valid parts")
@@ -60,6 +62,15 @@ fn with_missed_writes(limits: Limits) -> Harness {
     harness
 }
 
+/// Lets C miss another [`KEYS`] writes.
+fn miss_more_writes(harness: &mut Harness, value: &str) {
+    // The puts that wait for C would reach the limit of requests.
+    harness.step(Input::PeerDown(C));
+    for number in KEYS..2 * KEYS {
+        write(harness, ClientPut { key: numbered(number), ..client_put(value) });
+    }
+}
+
 fn reconnect(harness: &mut Harness) {
     harness.step(Input::PeerDown(C));
     harness.step(Input::PeerUp(C));
@@ -91,6 +102,14 @@ fn answer_repairs(harness: &mut Harness, status: ReplicaStatus) -> BTreeMap<Key,
         }
     }
     rows
+}
+
+fn held_pages(harness: &Harness) -> Vec<&ScanPage> {
+    let pages = harness.held_reads.iter().flatten().filter_map(|read| match read {
+        Input::Scanned { result: Ok(page), .. } => Some(page),
+        _ => None,
+    });
+    pages.collect()
 }
 
 fn recipients(harness: &Harness, name: &str) -> Vec<NodeId> {
@@ -135,22 +154,103 @@ fn delivery_continues_after_lost_connection_and_overload() {
     reconnect(&mut harness);
     harness.sent.clear();
     reconnect(&mut harness);
-    assert_eq!(answer_repairs(&mut harness, ReplicaStatus::Overloaded).len(), KEYS);
+    assert_eq!(answer_repairs(&mut harness, ReplicaStatus::Overloaded).len(), WINDOW);
     wait(&mut harness, SECOND / 2);
     assert_eq!(recipients(&harness, "Repair").len(), 32);
     assert_eq!(answer_repairs(&mut harness, ReplicaStatus::DoneSynced).len(), KEYS);
 }
 
 #[test]
-fn owner_that_is_full_or_recovering_is_left_to_anti_entropy() {
-    for status in [ReplicaStatus::DiskFull, ReplicaStatus::Recovering] {
+fn only_error_that_affects_whole_owner_ends_delivery() {
+    for (status, resent) in [
+        (ReplicaStatus::DiskFull, 0),
+        (ReplicaStatus::Recovering, KEYS - 1),
+        (ReplicaStatus::NotOwner, KEYS - 1),
+    ] {
         let mut harness = with_missed_writes(LIMITS);
         reconnect(&mut harness);
         harness.acknowledge(C, harness.last_id("Repair"), status);
         harness.sent.clear();
         reconnect(&mut harness);
-        assert!(recipients(&harness, "Repair").is_empty());
+        assert_eq!(answer_repairs(&mut harness, ReplicaStatus::DoneSynced).len(), resent, "{status:?}");
     }
+}
+
+#[test]
+fn rows_are_sent_again_if_replies_are_lost() {
+    let mut harness = with_missed_writes(LIMITS);
+    reconnect(&mut harness);
+    harness.sent.clear();
+    wait_while_alive(&mut harness, 1);
+    assert_eq!(answer_repairs(&mut harness, ReplicaStatus::DoneSynced).len(), KEYS);
+}
+
+#[test]
+fn write_that_fails_during_delivery_is_delivered() {
+    let mut harness = with_missed_writes(LIMITS);
+    reconnect(&mut harness);
+    let repairs = std::mem::take(&mut harness.sent);
+    harness.put(1, client_put("v"));
+    harness.commit_all();
+    for (to, id, _) in harness.take_writes() {
+        harness.acknowledge(
+            to,
+            id,
+            if to == B { ReplicaStatus::DoneSynced } else { ReplicaStatus::Overloaded },
+        );
+    }
+    harness.commit_all();
+    harness.sent.extend(repairs);
+    assert!(answer_repairs(&mut harness, ReplicaStatus::DoneSynced).contains_key(&key()));
+}
+
+#[test]
+fn window_grows_with_round_trip_time() {
+    for (round_trip_us, sent) in [(1_000, WINDOW + 1), (80_000, KEYS)] {
+        let mut harness = with_missed_writes(LIMITS);
+        reconnect(&mut harness);
+        harness.now += round_trip_us;
+        harness.acknowledge(C, harness.last_id("Repair"), ReplicaStatus::DoneSynced);
+        assert_eq!(recipients(&harness, "Repair").len(), sent);
+    }
+}
+
+#[test]
+fn pages_are_read_concurrently_in_disk_order() {
+    let mut harness = with_missed_writes(LIMITS);
+    miss_more_writes(&mut harness, "v");
+    harness.held_reads = Some(Vec::new());
+    reconnect(&mut harness);
+    let pages = held_pages(&harness);
+    assert!(pages.len() > 1);
+    assert!(pages.iter().flat_map(|page| &page.rows).map(|(hashed_key, _)| hashed_key).is_sorted());
+}
+
+#[test]
+fn delivery_yields_to_exchanges_only_if_it_is_slower_than_listing() {
+    for (rounds, keeps_pace) in [(1, true), (11, false)] {
+        let mut harness = with_missed_writes(LIMITS);
+        miss_more_writes(&mut harness, "v");
+        reconnect(&mut harness);
+        for _ in 0..rounds {
+            let id = harness.last_id("Repair");
+            harness.sent.clear();
+            harness.acknowledge(C, id, ReplicaStatus::DoneSynced);
+            wait_while_alive(&mut harness, 1);
+        }
+        assert_eq!(recipients(&harness, "CatchingUp").contains(&C), keeps_pace);
+    }
+}
+
+#[test]
+fn exchange_does_not_end_delivery_that_keeps_pace() {
+    let mut harness = with_missed_writes(LIMITS);
+    reconnect(&mut harness);
+    wait_while_alive(&mut harness, 1);
+    run_exchanges(&mut harness);
+    harness.sent.clear();
+    reconnect(&mut harness);
+    assert_eq!(answer_repairs(&mut harness, ReplicaStatus::DoneSynced).len(), KEYS);
 }
 
 #[test]
@@ -161,25 +261,27 @@ fn owner_that_stores_nothing_for_ten_seconds_is_left_to_anti_entropy() {
         wait_while_alive(&mut harness, seconds);
         harness.sent.clear();
         reconnect(&mut harness);
-        assert_eq!(recipients(&harness, "Repair").len(), resent, "after {seconds} s");
+        assert_eq!(
+            answer_repairs(&mut harness, ReplicaStatus::DoneSynced).len(),
+            resent,
+            "after {seconds} s"
+        );
     }
 }
 
 #[test]
 fn page_of_large_rows_ends_early_and_skips_no_key() {
     let mut harness = with_missed_writes(LIMITS);
-    // The puts that wait for C would reach the limit of requests.
-    harness.step(Input::PeerDown(C));
     let value = "v".repeat(100_000);
-    for number in KEYS..KEYS + 40 {
-        write(&mut harness, ClientPut { key: numbered(number), ..client_put(&value) });
-    }
+    miss_more_writes(&mut harness, &value);
     harness.held_reads = Some(Vec::new());
     reconnect(&mut harness);
-    let read = harness.held_reads.take().and_then(|mut reads| reads.pop()).expect("a read");
-    let Input::Scanned { result: Ok(page), .. } = &read else { panic!("the read is not a scan") };
-    assert_eq!(page.rows.iter().filter(|(_, stored)| stored.len() > value.len()).count(), 11);
-    harness.step(read);
+    let large_rows =
+        |page: &ScanPage| page.rows.iter().filter(|(_, stored)| stored.len() > value.len()).count();
+    assert_eq!(held_pages(&harness).into_iter().map(large_rows).max(), Some(11));
+    for read in harness.held_reads.take().expect("held reads") {
+        harness.step(read);
+    }
     let mut keys = Vec::new();
     for _ in 0..20 {
         keys.extend(answer_repairs(&mut harness, ReplicaStatus::DoneSynced).into_keys());
@@ -193,12 +295,11 @@ fn page_of_large_rows_ends_early_and_skips_no_key() {
 fn rejected_row_is_not_sent_again_long_after_it_was_read() {
     let mut harness = with_missed_writes(LIMITS);
     reconnect(&mut harness);
-    let repairs = harness.sent.drain(..).filter(|(.., message)| message.name() == "Repair");
-    let ids: Vec<_> = repairs.map(|(_, id, _)| id).collect();
     wait_while_alive(&mut harness, 6);
-    harness.acknowledge(C, ids[0], ReplicaStatus::DoneSynced);
+    harness.acknowledge(C, harness.last_id("Repair"), ReplicaStatus::DoneSynced);
     wait_while_alive(&mut harness, 6);
-    harness.acknowledge(C, ids[1], ReplicaStatus::Overloaded);
+    harness.acknowledge(C, harness.last_id("Repair"), ReplicaStatus::Overloaded);
+    harness.sent.clear();
     wait_while_alive(&mut harness, 1);
     assert!(recipients(&harness, "Repair").is_empty());
 }
@@ -239,16 +340,18 @@ fn node_that_catches_up_notifies_peers_and_pauses_until_notices_end() {
 }
 
 #[test]
-fn pause_affects_one_peer_and_is_bounded() {
+fn pause_affects_one_peer_and_is_bounded_across_reconnects() {
     let mut harness = harness(3);
     harness.connect();
     receive_notice(&mut harness, C);
     wait(&mut harness, SECOND);
     assert_eq!(recipients(&harness, "Roots"), [B]);
-    harness.now += 3_600 * SECOND;
-    receive_notice(&mut harness, C);
-    wait(&mut harness, 0);
-    assert!(recipients(&harness, "Roots").contains(&C));
+    for second in 2..=12 {
+        reconnect(&mut harness);
+        receive_notice(&mut harness, C);
+        wait(&mut harness, SECOND);
+        assert_eq!(recipients(&harness, "Roots").contains(&C), second > 10, "after {second} s");
+    }
 }
 
 #[test]
