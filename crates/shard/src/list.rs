@@ -174,7 +174,7 @@ impl ShardContext<'_> {
 
     /// Adds a scanned page of rows to a key listing, and then starts the next scan or sends the reply.
     pub fn on_list_page(&mut self, mut scan: Box<KeyScan>, result: Result<ScanPage, LoadFailed>) {
-        let (first, last) = scan.hashes;
+        let (_, last) = scan.hashes;
         let partitions = std::mem::take(&mut scan.partitions);
         // The partitions may have changed owners or lost data during the scan.
         for (partition, _) in &partitions {
@@ -186,13 +186,8 @@ impl ShardContext<'_> {
             }
         }
         let Ok(page) = result else { return self.respond_listing(*scan, ScanBound::end_of(last)) };
-        // The page has only some of the rows with the hash at which it resumed or stopped.
-        let complete_from = first.checked_add(scan.after.iter().any(|after| after.hash.0 == first).into());
-        let complete_to = page.next.as_ref().map_or(Some(last), |next| next.hash.0.checked_sub(1));
-        if let Some((from, to)) = complete_from.zip(complete_to) {
-            for (partition, change_count) in partitions {
-                self.store.refresh_summary(partition, change_count, &(from..=to), &page);
-            }
+        for (partition, change_count) in partitions {
+            self.store.refresh_summary(partition, change_count, &scan, &page);
         }
         let ListKeys { bucket_type, bucket, .. } = &scan.request;
         let wanted = page.rows.iter().filter(|(HashedKey { key, .. }, _)| {

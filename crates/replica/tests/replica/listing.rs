@@ -273,6 +273,42 @@ fn restarted_node_reads_other_buckets_only_once() {
     assert_listed(&local.list_all(&mut peer, Some("c")), &rows);
 }
 
+#[test]
+fn leaf_of_several_pages_is_read_only_once_and_hides_no_key() {
+    let hash = |key: &Key| PARTITIONER.hash(key.partition_key()).0;
+    let in_first_leaf = |bucket: &str, actor: u64, count: usize, below: u64| {
+        let keys =
+            (0..).map(|number| Key::new("default", bucket, format!("k{number}")).expect("valid parts"));
+        let values = (1..).map(|number| Bytes::from(value(Dot::new(Actor(actor), number)).encode()));
+        keys.filter(|key| hash(key) < below).zip(values).take(count).collect::<Vec<_>>()
+    };
+    let leaf_end = u64::MAX >> 9;
+    let many = in_first_leaf("c", 7, 2 * LIMIT as usize + 10, leaf_end);
+    // The first page covers the hashes of these keys.
+    let early = in_first_leaf("d", 8, 1, leaf_end / 8);
+    let concurrent = in_first_leaf("e", 9, 1, leaf_end / 8);
+    let mut before = connected(3);
+    before.store_rows(many.into_iter().chain(early.clone()));
+    let mut local = start_harness(3, before.disk.clone(), LIMITS);
+    local.objects = before.objects.clone();
+    local.verify_startup();
+    local.connect();
+    let mut peer = connected(3);
+
+    let mut after = None;
+    for _ in 0..3 {
+        local.list("default", Some("b"), after);
+        local.serve_reads_from(&mut peer);
+        after = local.take_page().next;
+        local.store_rows(concurrent.clone());
+    }
+    local.range_scans = 0;
+    assert_listed(&local.list_all(&mut peer, Some("b")), &[]);
+    assert_eq!(local.range_scans, 0);
+    assert_listed(&local.list_all(&mut peer, Some("d")), &early);
+    assert_listed(&local.list_all(&mut peer, Some("e")), &concurrent);
+}
+
 /// A listing request is stale if any partition in its range has changed, not only the first.
 #[test]
 fn replica_rejects_listing_from_older_layout() {

@@ -5,17 +5,15 @@
 //! one bit for the type and one for the bucket of each row. The filter has no false negatives.
 //!
 //! A write sets its key's bits. The bits are cleared when the leaf becomes empty, and recomputed whenever a
-//! listing reads the whole leaf. The summary is not stored: after a restart or a split, each non-empty leaf
-//! matches every bucket until a listing has read it.
+//! listing reads the whole leaf, in one page or several. The summary is not stored: after a restart or a split, each
+//! non-empty leaf matches every bucket until a listing has read it.
 
-use std::ops::RangeInclusive;
-
-use gramme_api::leaf_range;
+use gramme_api::{HashedKey, leaf_range};
 use gramme_base::planted;
 use gramme_merkle::{Tree, leaf_of};
 use gramme_object::Key;
 use gramme_ring::{KeyHash, PartitionId};
-use gramme_step::ScanPage;
+use gramme_step::{KeyScan, ScanPage};
 
 use super::ShardStore;
 
@@ -53,6 +51,16 @@ pub(crate) struct BucketSummary {
     leaves: Vec<u64>,
     /// The union of the bits of all leaves.
     all: u64,
+    partly_read: Option<Box<PartlyReadLeaf>>,
+}
+
+/// A leaf in which a page of a listing has ended.
+#[derive(Clone, Debug)]
+struct PartlyReadLeaf {
+    leaf: u32,
+    through: HashedKey,
+    /// The filter bits of the leaf's rows up to `through`, and of all later writes.
+    bits: u64,
 }
 
 impl BucketSummary {
@@ -77,6 +85,9 @@ impl BucketSummary {
 
     /// Records that the row of `key` in `leaf` has changed, and that the leaf now has `count` keys.
     pub(super) fn record(&mut self, leaf: u32, count: u64, key: &Key) {
+        if let Some(read) = self.partly_read.as_mut().filter(|read| read.leaf == leaf) {
+            read.bits |= BucketFilter::of(key).0;
+        }
         match count {
             0 => self.clear(std::iter::once(leaf)),
             _ => self.add(leaf, BucketFilter::of(key).0),
@@ -122,8 +133,7 @@ impl ShardStore {
         )
     }
 
-    /// Recomputes the bucket summary of the leaves of `partition` that lie entirely within `hashes`, from a
-    /// page that has all rows in that range.
+    /// Recomputes the bucket summary of the leaves of `partition` that a listing has read completely with this page.
     ///
     /// Does nothing unless the partition still has the `change_count` that it had when the scan started,
     /// because the page may lack later writes.
@@ -131,7 +141,7 @@ impl ShardStore {
         &mut self,
         partition: PartitionId,
         change_count: u64,
-        hashes: &RangeInclusive<u64>,
+        scan: &KeyScan,
         page: &ScanPage,
     ) {
         let bits = self.leaf_bits;
@@ -139,16 +149,45 @@ impl ShardStore {
         else {
             return;
         };
-        owned.buckets.clear((0..1_u32 << bits).filter(|leaf| {
-            let (first, last) = leaf_range(partition, bits, *leaf);
-            hashes.contains(&first) && hashes.contains(&last)
-        }));
+        let (first, last) = scan.hashes;
+        // The page has only some of the rows with the hash at which it resumed or stopped.
+        let after = scan.after.as_ref().filter(|after| after.hash.0 == first);
+        let earlier = owned.buckets.partly_read.take_if(|read| {
+            after.is_some_and(|after| *after <= read.through)
+                && leaf_range(partition, bits, read.leaf).0 <= first
+        });
+        let has_start = |leaf: u32| {
+            let start = leaf_range(partition, bits, leaf).0;
+            start > first
+                || (start == first && after.is_none())
+                || earlier.iter().any(|read| read.leaf == leaf)
+        };
+        let has_end = |leaf: u32| {
+            let end = leaf_range(partition, bits, leaf).1;
+            page.next.as_ref().map_or(end <= last, |next| end < next.hash.0)
+        };
+        let leaf_at = |row: &HashedKey| leaf_of(row.hash.0 << partition.depth, bits);
+
+        let mut found = vec![0; 1 << bits];
+        if let Some(read) = &earlier {
+            found[read.leaf as usize] = read.bits;
+        }
         let start = page.rows.partition_point(|(row, _)| row.hash.0 < partition.range().0);
         for (row, _) in page.rows[start..].iter().take_while(|(row, _)| partition.contains(row.hash)) {
-            let leaf = leaf_of(row.hash.0 << partition.depth, bits);
+            found[leaf_at(row) as usize] |= BucketFilter::of(&row.key).0;
+        }
+        owned.buckets.clear((0..1_u32 << bits).filter(|leaf| has_start(*leaf) && has_end(*leaf)));
+        for leaf in 0..1_u32 << bits {
             if owned.leaf(leaf).count > 0 {
-                owned.buckets.add(leaf, BucketFilter::of(&row.key).0);
+                owned.buckets.add(leaf, found[leaf as usize]);
             }
+        }
+        if let Some(next) =
+            page.next.as_ref().filter(|next| partition.contains(next.hash) && has_start(leaf_at(next)))
+        {
+            let leaf = leaf_at(next);
+            let read = PartlyReadLeaf { leaf, through: next.clone(), bits: found[leaf as usize] };
+            owned.buckets.partly_read = Some(Box::new(read));
         }
     }
 }
