@@ -9,7 +9,7 @@ use gramme_admin::backup::PropertiesBody;
 use gramme_admin::index::IndexesResponse;
 use gramme_admin::sanitize::encode_segment;
 use gramme_config::exit::{USAGE, exit_error};
-use gramme_object::{BucketType, REDIS_DATABASES, STRICT_TYPE};
+use gramme_object::{BucketType, REDIS_DATABASES};
 
 use crate::cli::{BucketKey, KeyArgs, KeyName, TypeArg};
 use crate::commands::keys::Listing;
@@ -55,8 +55,10 @@ fn look_up(
 }
 
 fn has_value(client: &HttpClient, bucket_type: BucketType, path: &BucketKey) -> anyhow::Result<bool> {
-    let may_be_strict = bucket_type.includes(STRICT_TYPE, path.bucket.as_bytes());
-    let quorum = if may_be_strict { "" } else { "&r=1" };
+    // One replica proves that the implied type has the key. In any other type, a stale replica must not hide it.
+    let is_implied =
+        bucket_type == BucketType::Default && bucket_type == BucketType::implied_by(path.bucket.as_bytes());
+    let quorum = if is_implied { "&r=1" } else { "" };
     let path = format!(
         "{}?timeout={SEARCH_TIMEOUT_MS}{quorum}",
         key_path(TypeArg { given: Some(bucket_type) }, path)
@@ -245,6 +247,7 @@ mod tests {
                 let lines = BufReader::new(&stream).lines().map_while(Result::ok);
                 let head: String = lines.take_while(|line| !line.is_empty()).collect();
                 let response = match head.split_once("/buckets/b/keys?keys=any") {
+                    _ if head.contains("/lww/buckets/b/keys/recent") && !head.contains("&r=1") => FOUND,
                     Some(("GET /types/default", _)) => in_default,
                     Some(("GET /types/lww", _)) => in_lww,
                     _ => "404 -\r\n\r\n",
@@ -253,6 +256,14 @@ mod tests {
             }
         });
         HttpClient::new(&endpoint, Duration::from_secs(60)).expect("a client")
+    }
+
+    #[test]
+    fn stale_replica_does_not_hide_key_to_delete() {
+        let path = "b/recent".parse().expect("a name");
+        let name = KeyName { path, type_arg: TypeArg { given: None }, hidden: false };
+        let error = check_deleted_name(&client(EMPTY, EMPTY), &name).expect_err("a refusal");
+        assert!(error.to_string().contains("--type lww"), "{error}");
     }
 
     #[test]
