@@ -39,7 +39,7 @@ const WINDOW_STEP_ROWS: usize = 32;
 const NEARBY_WINDOW_ROWS: usize = 64;
 /// The round-trip time for which the window of a distant peer has one row, in microseconds.
 const ROUND_TRIP_US_PER_ROW: u64 = 250;
-/// The initial time after which an unanswered row is sent again, in microseconds.
+/// The time after which an unanswered row may count as lost, in microseconds.
 const RESEND_AFTER_US: u64 = 1_000_000;
 
 /// The missed writes of all peers in one shard.
@@ -77,14 +77,17 @@ struct Delivery {
     window_rows: usize,
     /// The shortest time in which the peer has stored a row, in microseconds.
     round_trip_us: Option<u64>,
-    resend_after_us: u64,
+    /// The newest request whose row the peer has stored.
+    newest_stored: Option<RequestId>,
+    /// The time without progress after which a probe is sent, in microseconds.
+    probe_after_us: u64,
     pace: Pace,
     /// The time at which the delivery began to wait or the peer last stored a row.
     progress_at: Instant,
     next_tick_at: Instant,
 }
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 struct Row {
     hashed_key: HashedKey,
     stored: Bytes,
@@ -192,6 +195,7 @@ impl CatchUp {
             None | Some(ReplicaError::Recovering | ReplicaError::Unverified) => {
                 cx.stats.catch_up_keys_delivered += 1;
                 delivery.progress_at = cx.now.monotonic;
+                delivery.newest_stored = delivery.newest_stored.max(Some(id));
                 delivery.pace.advance(cx, row.hashed_key.hash);
                 let elapsed = cx.now.monotonic.since(sent_at);
                 delivery.round_trip_us = Some(delivery.round_trip_us.unwrap_or(elapsed).min(elapsed));
@@ -257,7 +261,7 @@ impl Backlog {
         if matches!(self.stage, Stage::Outage) && self.writes >= MIN_WRITES {
             self.stage = Stage::Delivering(Box::new(Delivery {
                 window_rows: MAX_WINDOW_ROWS,
-                resend_after_us: RESEND_AFTER_US,
+                probe_after_us: RESEND_AFTER_US,
                 pace: Pace::new(local.cx),
                 ..Delivery::default()
             }));
@@ -274,7 +278,7 @@ impl Backlog {
         }
         if delivery.next_tick_at <= now {
             delivery.next_tick_at = now + NOTICE_INTERVAL_US;
-            delivery.retry_unanswered(now);
+            delivery.retry_unanswered(local, peer);
             delivery.window_rows = MAX_WINDOW_ROWS.min(delivery.window_rows + WINDOW_STEP_ROWS);
             if delivery.has_work() && !delivery.pace.is_behind(now) {
                 send_notice(local.cx, peer, peer);
@@ -324,20 +328,26 @@ impl Delivery {
         self.unsent.push_front(row);
     }
 
-    /// Retries the rows whose replies are overdue.
+    /// Retries the rows whose replies were lost.
     ///
     /// The two ends of a connection notice the end of a network partition at different times. Until the peer does, it
-    /// cannot reply, so the whole first window often stays unanswered.
-    fn retry_unanswered(&mut self, now: Instant) {
-        let timeout = self.resend_after_us;
+    /// cannot reply, so the whole first window often stays unanswered. Silence may also mean a narrow link, so a row counts as
+    /// lost only if a later one was stored, and only one is repeated as a probe. This follows QUIC (RFC 9002, section 6).
+    fn retry_unanswered(&mut self, local: &mut ShardContext<'_>, peer: NodeId) {
+        let now = local.cx.now.monotonic;
         while let Some(oldest) = self.in_flight.first_entry()
-            && now.since(oldest.get().sent_at) >= timeout
+            && Some(*oldest.key()) < self.newest_stored
+            && now.since(oldest.get().sent_at) >= RESEND_AFTER_US
         {
             let row = oldest.remove().row;
             self.in_flight_bytes -= row.stored.len();
             self.retry(row);
-            // The peer or the link may only be slow.
-            self.resend_after_us = RESPONSE_TIMEOUT_US.min(2 * timeout);
+        }
+        if now.since(self.progress_at) >= self.probe_after_us
+            && let Some(smallest) = self.in_flight.values().min_by_key(|sent| sent.row.stored.len())
+        {
+            self.probe_after_us *= 2;
+            self.send_row(local, peer, smallest.row.clone());
         }
     }
 
@@ -348,20 +358,24 @@ impl Delivery {
             && self.in_flight_bytes < MAX_WINDOW_BYTES
             && let Some(row) = self.unsent.pop_front()
         {
-            // Tombstone GC does not wait for this copy, so it must not get older than one in an exchange.
-            if local.cx.now.monotonic.since(row.read_at) >= RESPONSE_TIMEOUT_US {
-                continue;
-            }
-            // The layout may have changed since the write.
-            let hashed_key = local.cluster.map.hash_key(row.hashed_key.key.clone());
-            let is_shared = local.store.owns(hashed_key.partition)
-                && local.cluster.map.layout().is_any_owner(hashed_key.partition, peer);
-            if is_shared && !local.collect_if_dead(peer, &hashed_key, &row.stored) {
-                let id = send_repair(local, peer, &hashed_key, row.stored.clone());
-                local.cx.stats.catch_up_sent_bytes += row.stored.len() as u64;
-                self.in_flight_bytes += row.stored.len();
-                self.in_flight.insert(id, SentRow { row, sent_at: local.cx.now.monotonic });
-            }
+            self.send_row(local, peer, row);
+        }
+    }
+
+    fn send_row(&mut self, local: &mut ShardContext<'_>, peer: NodeId, row: Row) {
+        // Tombstone GC does not wait for this copy, so it must not get older than one in an exchange.
+        if local.cx.now.monotonic.since(row.read_at) >= RESPONSE_TIMEOUT_US {
+            return;
+        }
+        // The layout may have changed since the write.
+        let hashed_key = local.cluster.map.hash_key(row.hashed_key.key.clone());
+        let is_shared = local.store.owns(hashed_key.partition)
+            && local.cluster.map.layout().is_any_owner(hashed_key.partition, peer);
+        if is_shared && !local.collect_if_dead(peer, &hashed_key, &row.stored) {
+            let id = send_repair(local, peer, &hashed_key, row.stored.clone());
+            local.cx.stats.catch_up_sent_bytes += row.stored.len() as u64;
+            self.in_flight_bytes += row.stored.len();
+            self.in_flight.insert(id, SentRow { row, sent_at: local.cx.now.monotonic });
         }
     }
 }

@@ -181,8 +181,23 @@ fn rows_are_sent_again_if_replies_are_lost() {
     let mut harness = with_missed_writes(LIMITS);
     reconnect(&mut harness);
     harness.sent.clear();
-    wait_while_alive(&mut harness, 1);
-    assert_eq!(answer_repairs(&mut harness, ReplicaStatus::DoneSynced).len(), KEYS);
+    for rows in [1, KEYS] {
+        wait_while_alive(&mut harness, 1);
+        assert_eq!(answer_repairs(&mut harness, ReplicaStatus::DoneSynced).len(), rows);
+    }
+}
+
+#[test]
+fn slow_replies_count_as_progress_and_cause_few_copies() {
+    let mut harness = with_missed_writes(LIMITS);
+    reconnect(&mut harness);
+    let repairs = harness.sent.iter().filter(|(.., message)| message.name() == "Repair");
+    for id in repairs.map(|(_, id, _)| *id).take(5).collect::<Vec<_>>() {
+        wait_while_alive(&mut harness, 3);
+        harness.acknowledge(C, id, ReplicaStatus::DoneSynced);
+    }
+    assert_eq!(harness.replica.stats().catch_up_keys_delivered, 5);
+    assert!(recipients(&harness, "Repair").len() <= WINDOW + 5);
 }
 
 #[test]
