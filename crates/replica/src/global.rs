@@ -550,7 +550,7 @@ impl GlobalStep<'_> {
                 if shard.cx.shard_range.depth >= request.shard_range.depth
                     && is_within(shard.cx.shard_range, request.shard_range)
                 {
-                    shard.anti_entropy.on_in_sync(from, shard.cx.now.monotonic);
+                    shard.anti_entropy.on_in_sync(from, shard.cx.now.monotonic, &shard.store);
                 }
             });
         }

@@ -44,7 +44,7 @@ use gramme_object::Object;
 use gramme_quorum::ReplicaError;
 use gramme_ring::change::LayoutId;
 use gramme_ring::{NodeId, PartitionId};
-use gramme_shard::{ShardContext, request_header, through, to_replica_error};
+use gramme_shard::{ShardContext, ShardStore, request_header, through, to_replica_error};
 use gramme_step::{
     Instant, LoadFailed, MissedWrite, ReplyTo, RequestId, ScanPage, StepContext, Throttled, Timer,
     WriteWaiter,
@@ -373,7 +373,7 @@ impl AntiEntropy {
     }
 
     /// Returns the partitions whose data the next anti-entropy exchange must completely merge from `peer`,
-    /// for recovery, tombstone GC or a partition transfer.
+    /// for recovery, tombstone GC, a partition transfer or gaps in a seen-set.
     ///
     /// The list continues after the previous exchange's partitions and has at most
     /// `MAX_FULL_SYNCS_PER_EXCHANGE` entries.
@@ -384,6 +384,9 @@ impl AntiEntropy {
         let pending_gc = local.store.gc_blocked_partitions().map(|(id, _)| id).chain(incomplete);
         let all =
             local.store.recovering_partitions().chain(pending_gc).chain(local.store.retiring_partitions());
+        let fragmented =
+            self.peers.get(&peer).into_iter().flat_map(|peer| peer.fragmented_partitions(local.store));
+        let all = all.chain(fragmented.filter(|id| local.cluster.map.is_stable(*id)));
         // A new owner has little data yet, so a full sync from it is not useful.
         let shared = all.filter(|id| layout.is_any_owner(*id, peer) && !is_new_owner(layout, *id, peer));
         let all: BTreeSet<PartitionId> = shared.chain(self.transfers.pending_from(local, peer)).collect();
@@ -866,9 +869,9 @@ impl AntiEntropy {
 
     /// Records that an anti-entropy exchange started by a peer found no differences in this shard's
     /// partitions.
-    pub fn on_in_sync(&mut self, peer: NodeId, now: Instant) {
+    pub fn on_in_sync(&mut self, peer: NodeId, now: Instant, store: &ShardStore) {
         if let Some(schedule) = self.peers.get_mut(&peer) {
-            schedule.on_in_sync(now);
+            schedule.on_in_sync(now, store);
             self.lag.record_sync(peer, now);
             self.catch_up.on_exchange_completed(peer, now);
         }

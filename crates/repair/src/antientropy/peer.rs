@@ -35,6 +35,8 @@ const MAX_EXTENSION_US: u64 = 15 * RESPONSE_TIMEOUT_US;
 pub(super) const MAX_COMPARISONS: usize = 4;
 /// The number of received bytes after which an exchange leaves the remaining awaited partitions to the next one.
 const MAX_RECEIVED_BYTES: u64 = 16 << 20;
+/// The number of new gaps in a partition's seen-set above which a full sync tries to fill them.
+const MAX_NEW_GAPS: usize = 64;
 
 /// The local and remote digests of each differing Merkle leaf.
 pub(super) type LeafDigests = BTreeMap<(PartitionId, u32), (RangeDigest, RangeDigest)>;
@@ -64,6 +66,8 @@ pub(super) struct PeerSchedule {
     /// The peer's seen-sets that an earlier full sync could not adopt, because some of those writes were
     /// still in transit.
     pub(super) previous_seen_sets: BTreeMap<PartitionId, PartitionSeenSet>,
+    /// The number of gaps that the last full sync from the peer has left in each seen-set that has any.
+    shared_gaps: BTreeMap<PartitionId, usize>,
     pub(super) hot_leaves: HotLeaves,
     pub(super) reports: ReportPoll,
     pub(super) pause: Pause,
@@ -131,6 +135,7 @@ impl PeerSchedule {
             previous_digests: BTreeMap::new(),
             full_sync_cursor: None,
             previous_seen_sets: BTreeMap::new(),
+            shared_gaps: BTreeMap::new(),
             hot_leaves: HotLeaves::default(),
             reports: ReportPoll::default(),
             pause,
@@ -141,6 +146,17 @@ impl PeerSchedule {
     /// data.
     pub(super) const fn is_in_sync(&self) -> bool {
         self.stale_since.is_none()
+    }
+
+    /// Returns the partitions whose seen-sets have many gaps that the peer may be able to fill.
+    ///
+    /// Each missed write that was overwritten leaves a gap, which uses memory and is rewritten by every checkpoint. The
+    /// repair of the rows comes first.
+    pub(super) fn fragmented_partitions(&self, store: &ShardStore) -> impl Iterator<Item = PartitionId> {
+        store.partitions_with_gaps(MAX_NEW_GAPS).filter(|partition| {
+            let shared = self.shared_gaps.get(partition).copied().unwrap_or(0);
+            self.is_in_sync() && store.gap_count(*partition) > shared + MAX_NEW_GAPS
+        })
     }
 
     pub(super) fn is_due(&self, now: Instant) -> bool {
@@ -177,10 +193,10 @@ impl PeerSchedule {
 
     /// Records that an anti-entropy exchange started by the peer found no differences, which postpones this
     /// node's next exchange unless one is needed.
-    pub(super) fn on_in_sync(&mut self, now: Instant) {
+    pub(super) fn on_in_sync(&mut self, now: Instant, store: &ShardStore) {
         self.stale_since = None;
         self.pause.on_exchange_completed();
-        if self.exchange.is_none() && !self.is_needed {
+        if self.exchange.is_none() && !self.is_needed && self.fragmented_partitions(store).next().is_none() {
             self.backoff(now);
         }
     }
@@ -268,6 +284,12 @@ impl PeerSchedule {
             completed.extend(sync.finish(local, partition, &mut self.previous_seen_sets));
             local.store.unwatch(partition, peer);
             self.reports.incomplete.remove(&partition);
+        }
+        for &CompletedSync { partition, .. } in &completed {
+            match local.store.gap_count(partition) {
+                0 => self.shared_gaps.remove(&partition),
+                gaps => self.shared_gaps.insert(partition, gaps),
+            };
         }
         completed
     }

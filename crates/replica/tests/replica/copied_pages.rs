@@ -7,8 +7,8 @@ use gramme_step::{BatchOp, Input, RequestId};
 use gramme_vclock::{Actor, Dot};
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{
-    CompareRangeReply, LeavesReply, PartitionLeaves, RangeDigest, ReplicaStatus, Roots, RootsReply,
-    WatchedHash,
+    CompareRangeReply, LeavesReply, PartitionLeaves, PartitionSeenSet, RangeDigest, ReplicaStatus, Roots,
+    RootsReply, WatchedHash,
 };
 
 use crate::harness::*;
@@ -158,5 +158,35 @@ fn only_recovering_owner_withholds_seen_set_with_many_gaps() {
             _ => None,
         });
         assert_eq!((harness.objects.len(), sent), (ROWS, Some(gaps)));
+    }
+}
+
+#[test]
+fn full_sync_fills_gaps_of_overwritten_writes_and_is_not_repeated() {
+    for peers_have_writes in [true, false] {
+        let mut harness = connected();
+        let page = request_page(&mut harness);
+        harness.step(page);
+        let mut syncs = 0;
+        harness.drive(70 * SECOND, |harness, _, message| {
+            let PeerMessage::Roots(request) = message else { return None };
+            syncs += request.seen_set_partitions.len();
+            let seen = |&partition: &PartitionId| PartitionSeenSet {
+                partition,
+                disk_id: 0,
+                dots: seen_up_to(Actor(9), if peers_have_writes { 2 * ROWS as u64 } else { 1 }),
+                epoch: Default::default(),
+                ballots: Default::default(),
+            };
+            Some(PeerMessage::RootsReply(RootsReply {
+                is_same: true,
+                roots: Vec::new(),
+                ineligible: Vec::new(),
+                seen: request.seen_set_partitions.iter().map(seen).collect(),
+                fenced: harness.replica.layout().id(),
+            }))
+        });
+        assert_eq!(syncs, if peers_have_writes { 1 } else { 2 });
+        assert_eq!(harness.replica.stats().seen_set_bytes < 8 * ROWS as u64, peers_have_writes);
     }
 }

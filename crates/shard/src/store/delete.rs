@@ -260,6 +260,16 @@ impl ShardStore {
         self.gc.partitions_where(|schedule| schedule.blocked().next().is_some())
     }
 
+    /// Returns the number of gaps in the seen-set of `partition`, or zero if this node does not own it.
+    pub fn gap_count(&self, partition: PartitionId) -> usize {
+        self.owned(partition).map_or(0, |owned| owned.seen().gap_count())
+    }
+
+    /// Returns the owned partitions whose seen-sets have more than `gaps` gaps.
+    pub fn partitions_with_gaps(&self, gaps: usize) -> impl Iterator<Item = PartitionId> {
+        self.partitions.iter().map(|(id, _)| *id).filter(move |id| self.gap_count(*id) > gaps)
+    }
+
     /// Returns `true` if tombstone GC is blocked for a key in a last-write-wins bucket. Such a key waits for all
     /// members, not only for its owners.
     pub fn is_lww_gc_blocked(&self) -> bool {
