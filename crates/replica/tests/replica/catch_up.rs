@@ -197,7 +197,7 @@ fn slow_replies_count_as_progress_and_cause_few_copies() {
         harness.acknowledge(C, id, ReplicaStatus::DoneSynced);
     }
     assert_eq!(harness.replica.stats().catch_up_keys_delivered, 5);
-    assert!(recipients(&harness, "Repair").len() <= WINDOW + 5);
+    assert_eq!(recipients(&harness, "Repair").len(), KEYS + 2, "each row once, and two probes");
 }
 
 #[test]
