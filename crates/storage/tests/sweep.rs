@@ -71,8 +71,11 @@ impl Workload {
             store.file_name().and_then(|name| name.to_str()?.parse().ok()).expect("the name of an engine");
         match self {
             Self::Lifecycle => common::options(engine),
-            // All runs that are much smaller than a checkpoint would be in one tier.
-            Self::Tiers => Options { checkpoint_bytes: 32_000, ..common::options(engine) },
+            // All runs that are much smaller than a checkpoint would be in one tier. A store that is much smaller than a
+            // table does not sample its garbage, which the other workload covers.
+            Self::Tiers => {
+                Options { checkpoint_bytes: 32_000, table_bytes: 256 << 20, ..common::options(engine) }
+            }
         }
     }
 
