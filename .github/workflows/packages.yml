@@ -17,5 +17,7 @@ jobs:
         with: { persist-credentials: false }
       - run: .github/scripts/install-rust
       - run: .github/scripts/prepare-ubuntu lintian qemu-user
+      - run: .github/scripts/install-bolt
+      - run: .ci/setup
       - run: cargo xtask release --maintainer 'Gramme CI <ci@gramme.invalid>'
       - run: cargo xtask release --test

@@ -36,7 +36,7 @@ jobs:
       - run: .github/scripts/install-rust
       - run: cargo publish --workspace --locked --dry-run
 
-  # This job uses no cache, so that its files depend only on the tagged commit.
+  # This job uses no cache, so that no other run can affect its files.
   build:
     needs: check
     strategy:
@@ -54,6 +54,8 @@ jobs:
       - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
         with: { persist-credentials: false }
       - run: .github/scripts/install-rust
+      - run: .github/scripts/install-bolt
+        if: matrix.name == 'linux'
       - run: >-
           cargo xtask release --homepage "$GITHUB_SERVER_URL/$GITHUB_REPOSITORY" --maintainer "$MAINTAINER"
           ${TARGET:+--target "$TARGET"} ${IMAGE:+--image "$IMAGE"}
@@ -85,7 +87,8 @@ jobs:
       - uses: actions/download-artifact@3e5f45b2cfb9172054b4087a40e8e0b5a5461e7c # v8.0.1
         with: { artifact-ids: "${{ needs.build.outputs.linux }}", path: target/release-artifacts }
       - run: .github/scripts/install-rust
-      - run: .github/scripts/prepare-ubuntu lintian redis-tools
+      - run: .github/scripts/prepare-ubuntu lintian
+      - run: .ci/setup
       - run: cargo xtask release --test --target "$TARGET"
         env:
           TARGET: ${{ matrix.target }}

@@ -20,7 +20,7 @@ const PARAMETER_PREFIX: &str = "CLUSTER_TEST_";
 /// The name and the value of a parameter of the tests.
 pub type Parameter = (&'static str, String);
 
-#[derive(Debug, ClapArgs)]
+#[derive(Debug, Default, ClapArgs)]
 #[command(group = clap::ArgGroup::new("timed").args(["jepsen", "linearizability"]))]
 #[command(group = clap::ArgGroup::new("with_redis").args(["differential", "migration"]))]
 pub struct Args {
@@ -157,7 +157,15 @@ impl Args {
     fn build_programs(&self) -> anyhow::Result<Vec<Parameter>> {
         let mut parameters = Vec::new();
         if let Some(binary) = &self.binary {
-            parameters.push(path_parameter("BINARY", &binary.canonicalize()?)?);
+            let binary = binary.canonicalize()?;
+            parameters.push(path_parameter("BINARY", &binary)?);
+            if !output("ldd", &[text(&binary)?]).is_ok_and(|libraries| libraries.contains("=>")) {
+                println!(
+                    "nodes with disk faults run the test build, because a static binary ignores LD_PRELOAD"
+                );
+                let dynamic = build("gramme-node", &["--bin", "gramme"], false)?;
+                parameters.push(path_parameter("DYNAMIC_BINARY", &dynamic)?);
+            }
         } else if self.release {
             parameters.push(path_parameter("BINARY", &build("gramme-node", &["--bin", "gramme"], true)?)?);
         }
@@ -200,6 +208,11 @@ pub fn run(args: &Args) -> anyhow::Result<()> {
     } else {
         tools::run(test_command(&CARGO_TEST, &parameters).args(filter).arg("--test-threads=3"))
     }
+}
+
+/// Runs the same tests as `cargo xtask cluster --binary`.
+pub(crate) fn run_with_binary(binary: PathBuf) -> anyhow::Result<()> {
+    run(&Args { binary: Some(binary), ..Args::default() })
 }
 
 /// Returns the arguments that skip the tests whose name contains `name`, so that they are not reported as passed.

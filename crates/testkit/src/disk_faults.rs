@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 use tempfile::TempDir;
+use xtask::cluster::parameter;
 use xtask::run::{output, root};
 
 use crate::TestCluster;
@@ -38,9 +39,11 @@ impl Shim {
     pub fn restart(&self, cluster: &mut TestCluster, at: usize, args: &[&str]) -> anyhow::Result<()> {
         let library = text(&self.library);
         let switch = text(&self.switch);
+        // A static binary cannot load the library, so `cargo xtask cluster` provides a substitute.
+        let program: PathBuf = parameter("DYNAMIC_BINARY").unwrap_or_else(|_| cluster.options.gramme.clone());
         cluster.restart_with_environment(
             at,
-            &cluster.options.gramme.clone(),
+            &program,
             args,
             &[("LD_PRELOAD", &library), (SWITCH_ENV, &switch)],
         )

@@ -1,9 +1,11 @@
 //! `cargo xtask release`: builds and tests the files of a release.
 //!
-//! The binary of each target is compiled once, into a wheel. The target's archive, its Debian package and the
-//! container image are then packed around that binary, so that a test of one of them also covers the others.
+//! The binary of each target is compiled once, into a wheel. For x86-64 Linux, it is replaced with a copy that is
+//! optimized with a profile. The target's archive, its Debian package and the container image are then packed around
+//! the wheel's binary, so that a test of one of them also covers the others.
 //! `xtask/package` holds the files that go into the artifacts and the settings of the packaging tools.
 
+mod bolt;
 mod deb;
 mod files;
 pub mod image;
@@ -11,6 +13,7 @@ mod licenses;
 mod notes;
 mod target;
 mod test;
+mod training;
 mod wheel;
 
 use std::fs;
@@ -96,6 +99,9 @@ fn make(args: &Args, targets: &[Target], artifacts: &Path) -> anyhow::Result<()>
         "aarch64-apple-darwin needs the Security and CoreFoundation frameworks of the macOS SDK, for \
          rustls-native-certs; build on macOS, or set SDKROOT to the SDK's directory"
     );
+    if targets.iter().any(|target| target.is_profiled()) {
+        bolt::require_tools()?;
+    }
     let mut maintainer = None;
     if targets.iter().any(|target| target.is_linux()) {
         maintainer = Some(args.maintainer.clone().map_or_else(deb::git_user, Ok)?);
@@ -125,12 +131,15 @@ fn make(args: &Args, targets: &[Target], artifacts: &Path) -> anyhow::Result<()>
     for (&target, library) in targets.iter().zip(standard_libraries) {
         wheel::make(&release, target, library)?;
         let contents = wheel::extract(artifacts, target, &release.work.join(target.triple()))?;
-        wheel::check_source_paths(&contents.binary)?;
         let sbom = artifacts.join(target.sbom_name());
         fs::write(&sbom, licenses::sbom(&contents.sbom, target, &libraries)?)?;
-        wheel::replace_sbom(&release, target, &sbom)?;
         let binary = release.work.join(target.triple()).join("gramme");
         put(&binary, &fs::read(&contents.binary)?, 0o755)?;
+        if target.is_profiled() {
+            bolt::optimize(&binary, &release.work.join("bolt"))?;
+        }
+        wheel::check_source_paths(&binary)?;
+        wheel::replace_contents(&release, target, &binary, &sbom)?;
         binaries.push((target, binary));
     }
     write_manuals(&binaries, &docs)?;

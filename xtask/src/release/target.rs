@@ -43,6 +43,11 @@ impl Target {
         self.triple().starts_with(ARCH) && OS == if self.is_linux() { "linux" } else { "macos" }
     }
 
+    /// Returns `true` if this machine optimizes the target's binary with a profile, for which it must run the binary.
+    pub(super) fn is_profiled(self) -> bool {
+        self == Self::LinuxAmd64 && self.is_native()
+    }
+
     /// Returns the name of the archive without its extension, which is also the directory that it contains.
     pub(super) fn stem(self) -> String {
         format!("gramme-{VERSION}-{}", self.triple())

@@ -2,7 +2,7 @@
 //!
 //! The cluster tests cover the behavior of the test build. These tests look for faults of the packaging and of
 //! cross-compilation. A Linux binary for another CPU runs under QEMU's user-mode emulation. The steps that start
-//! nodes are tests in `crates/node/tests/cluster`.
+//! nodes are tests in `crates/node/tests/cluster`. A binary that BOLT has rewritten must also pass the cluster tests.
 
 use std::fs;
 use std::path::Path;
@@ -12,7 +12,7 @@ use anyhow::{Context, ensure};
 
 use super::files::{NOTICES, names, sha256, unpack};
 use super::{CHECKSUMS, Target, checksums, image, wheel};
-use crate::cluster::{path_parameter, run_on_demand, run_tests};
+use crate::cluster::{self, path_parameter, run_on_demand, run_tests};
 use crate::run::{output, text};
 use crate::tools::{self, Tool};
 
@@ -42,6 +42,10 @@ pub(super) fn run(artifacts: &Path, targets: &[Target]) -> anyhow::Result<()> {
         if is_linux && target.is_native() {
             let image = path_parameter("IMAGE", &artifacts.join(image::archive_name()))?;
             run_tests(&["containers::"], &[image]).context("the image failed")?;
+        }
+        if target.is_profiled() {
+            test_cluster(artifacts, target)
+                .with_context(|| format!("the cluster tests of {triple} failed"))?;
         }
         println!("passed: {triple}");
     }
@@ -101,6 +105,13 @@ fn test_archive(artifacts: &Path, target: Target) -> anyhow::Result<()> {
         parameters.push(("EMULATOR", qemu.to_owned()));
     }
     run_on_demand("archive", &parameters)
+}
+
+/// Runs the cluster tests with the binary from the archive.
+fn test_cluster(artifacts: &Path, target: Target) -> anyhow::Result<()> {
+    let here = tempfile::tempdir()?;
+    unpack(&artifacts.join(target.archive_name()), here.path())?;
+    cluster::run_with_binary(here.path().join(target.stem()).join("gramme"))
 }
 
 fn test_wheel(artifacts: &Path, target: Target) -> anyhow::Result<()> {

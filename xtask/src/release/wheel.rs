@@ -70,13 +70,21 @@ pub(super) fn make(release: &Release, target: Target, library: StandardLibrary) 
     fs::write(project.join("pyproject.toml"), settings)?;
     let mut maturin = MATURIN.command()?;
     maturin.current_dir(&project);
-    maturin.args(["build", "--locked", "--profile", "dist", "--strip", "--target", target.triple()]);
+    maturin.args(["build", "--locked", "--profile", "dist", "--target", target.triple()]);
     maturin.arg("--target-dir").arg(root().join(target_dir())).arg("--out").arg(&release.artifacts);
     // Cargo looks for this file above its working directory, which may be behind a symbolic link.
     maturin.arg("--config").arg(root().join(".cargo/config.toml"));
     // Panic messages contain source paths, so they are remapped. Setting the flags here also overrides those of the
     // builder, such as `-C target-cpu=native`.
-    let flags = source_directories()?.map(|(path, name)| format!("--remap-path-prefix={path}={name}"));
+    let mut flags =
+        Vec::from(source_directories()?.map(|(path, name)| format!("--remap-path-prefix={path}={name}")));
+    if target.is_profiled() {
+        // The default scheme writes `::warm_up` as `..warm_up`, and BOLT takes a symbol that contains `.warm` or `.cold`
+        // for a fragment of another function.
+        flags.push("-Csymbol-mangling-version=v0".to_owned());
+    } else {
+        maturin.arg("--strip");
+    }
     maturin.env("CARGO_ENCODED_RUSTFLAGS", flags.join("\x1f"));
     // Luau's assertions also contain source paths. Zig disables them in optimized builds, but Apple's compiler does not.
     maturin.env("CFLAGS", "-DNDEBUG").env("CXXFLAGS", "-DNDEBUG");
@@ -96,6 +104,13 @@ pub(super) fn make(release: &Release, target: Target, library: StandardLibrary) 
         if library == StandardLibrary::FromSource {
             // The C runtime comes from Zig, because only an installed target has its own.
             maturin.args(["-C", "link-self-contained=no"]);
+        }
+        if target.is_profiled() {
+            // BOLT needs symbols and relocations. Zig rejects `--emit-relocs`, but passes the name of the entry point to
+            // LLD, which expands `@FILE`. The file contains the default entry point, followed by that option. It also
+            // removes `DT_INIT` and `DT_FINI`, which BOLT would use to record the profile, but static musl ignores.
+            let entry = format!("link-arg=-Wl,--entry=@{}", text(&template("linker-args"))?);
+            maturin.args(["-C", "strip=none", "-C", &entry]);
         }
     }
     tools::run(&mut maturin)
@@ -120,14 +135,21 @@ pub(super) fn check_source_paths(binary: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Replaces the SBOM in the target's wheel with the file `sbom`.
-pub(super) fn replace_sbom(release: &Release, target: Target, sbom: &Path) -> anyhow::Result<()> {
+/// Replaces the binary and the SBOM in the target's wheel with the given files.
+pub(super) fn replace_contents(
+    release: &Release,
+    target: Target,
+    binary: &Path,
+    sbom: &Path,
+) -> anyhow::Result<()> {
     let wheel = find(&release.artifacts, target)?;
     let here = tempfile::tempdir()?;
     // Unlike Python's `zipfile`, this tool preserves file modes and updates the wheel's checksums.
     tools::run(WHEEL.command()?.arg("unpack").arg("--dest").arg(here.path()).arg(&wheel))?;
     let files = here.path().join(names(here.path())?.first().context("the wheel is empty")?);
-    fs::copy(sbom, locate(&files)?.sbom)?;
+    let contents = locate(&files)?;
+    fs::copy(binary, contents.binary)?;
+    fs::copy(sbom, contents.sbom)?;
     // The new file name may list the platform tags in another order.
     fs::remove_file(wheel)?;
     let mut pack = WHEEL.command()?;
