@@ -99,7 +99,7 @@ impl Harness {
     }
 
     /// Stores rows through read repair.
-    fn store_rows(&mut self, rows: impl IntoIterator<Item = (Key, Bytes)>) {
+    pub(crate) fn store_rows(&mut self, rows: impl IntoIterator<Item = (Key, Bytes)>) {
         for (key, object) in rows {
             let header = RequestHeader { partition: self.partition_of(&key), ..self.header() };
             let repair = Repair { header, key, position: ReplicaPosition::default(), object };
@@ -107,6 +107,20 @@ impl Harness {
             self.commit_all();
         }
         self.sent.clear();
+    }
+
+    /// Lists a page of the bucket `b`, and stores `row` after the local scan has read its rows.
+    fn list_during_write(&mut self, peer: &mut Self, after: Option<Cursor>, row: (Key, Bytes)) {
+        self.held_reads = Some(Vec::new());
+        self.list("default", Some("b"), after);
+        self.serve_reads_from(peer);
+        let pages = self.held_reads.take().expect("held reads");
+        assert!(!pages.is_empty());
+        self.store_rows([row]);
+        for page in pages {
+            self.step(page);
+        }
+        self.serve_reads_from(peer);
     }
 }
 
@@ -287,6 +301,8 @@ fn leaf_of_several_pages_is_read_only_once_and_hides_no_key() {
     // The first page covers the hashes of these keys.
     let early = in_first_leaf("d", 8, 1, leaf_end / 8);
     let concurrent = in_first_leaf("e", 9, 1, leaf_end / 8);
+    let candidates = in_first_leaf("c", 10, 20, u64::MAX >> 3);
+    let mut in_other_leaves = candidates.into_iter().filter(|(key, _)| hash(key) > leaf_end);
     let mut before = connected(3);
     before.store_rows(many.into_iter().chain(early.clone()));
     let mut local = start_harness(3, before.disk.clone(), LIMITS);
@@ -297,8 +313,7 @@ fn leaf_of_several_pages_is_read_only_once_and_hides_no_key() {
 
     let mut after = None;
     for _ in 0..3 {
-        local.list("default", Some("b"), after);
-        local.serve_reads_from(&mut peer);
+        local.list_during_write(&mut peer, after, in_other_leaves.next().expect("enough keys"));
         after = local.take_page().next;
         local.store_rows(concurrent.clone());
     }
@@ -307,6 +322,22 @@ fn leaf_of_several_pages_is_read_only_once_and_hides_no_key() {
     assert_eq!(local.range_scans, 0);
     assert_listed(&local.list_all(&mut peer, Some("d")), &early);
     assert_listed(&local.list_all(&mut peer, Some("e")), &concurrent);
+}
+
+#[test]
+fn key_that_is_written_while_its_leaf_is_listed_is_not_hidden() {
+    let row = |bucket: &str, counter: u64| {
+        let mut keys =
+            (0..).map(|number| Key::new("default", bucket, format!("k{number}")).expect("valid parts"));
+        let key = keys.find(|key| PARTITIONER.hash(key.partition_key()).0 < u64::MAX >> 9).expect("a key");
+        (key, Bytes::from(value(Dot::new(Actor(7), counter)).encode()))
+    };
+    let mut local = connected(3);
+    let mut peer = connected(3);
+    local.store_rows([row("b", 1)]);
+    local.list_during_write(&mut peer, None, row("c", 2));
+    local.take_page();
+    assert_listed(&local.list_all(&mut peer, Some("c")), &[row("c", 2)]);
 }
 
 /// A listing request is stale if any partition in its range has changed, not only the first.

@@ -135,8 +135,8 @@ impl ShardStore {
 
     /// Recomputes the bucket summary of the leaves of `partition` that a listing has read completely with this page.
     ///
-    /// Does nothing unless the partition still has the `change_count` that it had when the scan started,
-    /// because the page may lack later writes.
+    /// Skips the leaves that have changed since the partition had `change_count` at the start of the scan, because the page
+    /// may lack those writes.
     pub(crate) fn refresh_summary(
         &mut self,
         partition: PartitionId,
@@ -145,8 +145,7 @@ impl ShardStore {
         page: &ScanPage,
     ) {
         let bits = self.leaf_bits;
-        let Some(owned) = self.owned_mut(partition).filter(|owned| owned.change_count() == change_count)
-        else {
+        let Some(owned) = self.owned_mut(partition) else {
             return;
         };
         let (first, last) = scan.hashes;
@@ -156,11 +155,13 @@ impl ShardStore {
             after.is_some_and(|after| *after <= read.through)
                 && leaf_range(partition, bits, read.leaf).0 <= first
         });
+        let scanned_at = Some((owned.disk_id(), change_count));
+        let is_current: Vec<_> =
+            (0..1_u32 << bits).map(|leaf| owned.is_leaf_unchanged(leaf, scanned_at)).collect();
         let has_start = |leaf: u32| {
             let start = leaf_range(partition, bits, leaf).0;
-            start > first
-                || (start == first && after.is_none())
-                || earlier.iter().any(|read| read.leaf == leaf)
+            let starts_in_page = start > first || (start == first && after.is_none());
+            (starts_in_page && is_current[leaf as usize]) || earlier.iter().any(|read| read.leaf == leaf)
         };
         let has_end = |leaf: u32| {
             let end = leaf_range(partition, bits, leaf).1;
