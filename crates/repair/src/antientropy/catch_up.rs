@@ -77,8 +77,8 @@ struct Delivery {
     window_rows: usize,
     /// The shortest time in which the peer has stored a row, in microseconds.
     round_trip_us: Option<u64>,
-    /// The newest request whose row the peer has stored.
-    newest_stored: Option<RequestId>,
+    /// The newest request whose row the peer has stored or rejected.
+    newest_answered: Option<RequestId>,
     /// The time without progress after which a probe is sent, in microseconds.
     probe_after_us: u64,
     pace: Pace,
@@ -195,7 +195,9 @@ impl CatchUp {
             None | Some(ReplicaError::Recovering | ReplicaError::Unverified) => {
                 cx.stats.catch_up_keys_delivered += 1;
                 delivery.progress_at = cx.now.monotonic;
-                delivery.newest_stored = delivery.newest_stored.max(Some(id));
+                delivery.newest_answered = delivery.newest_answered.max(Some(id));
+                // The next silence needs a probe before it ends the delivery.
+                delivery.probe_after_us = delivery.probe_after_us.min(RESPONSE_TIMEOUT_US / 2);
                 delivery.pace.advance(cx, row.hashed_key.hash);
                 let elapsed = cx.now.monotonic.since(sent_at);
                 delivery.round_trip_us = Some(delivery.round_trip_us.unwrap_or(elapsed).min(elapsed));
@@ -203,7 +205,7 @@ impl CatchUp {
             // These errors may affect only this key or its partition.
             Some(
                 ReplicaError::Rejected | ReplicaError::TooLarge | ReplicaError::Disk | ReplicaError::NotOwner,
-            ) => {}
+            ) => delivery.newest_answered = delivery.newest_answered.max(Some(id)),
             Some(ReplicaError::Overloaded | ReplicaError::Down | ReplicaError::StaleEpoch) => {
                 delivery.retry(row);
             }
@@ -332,11 +334,11 @@ impl Delivery {
     ///
     /// The two ends of a connection notice the end of a network partition at different times. Until the peer does, it
     /// cannot reply, so the whole first window often stays unanswered. Silence may also mean a narrow link, so a row counts as
-    /// lost only if a later one was stored, and only one is repeated as a probe. This follows QUIC (RFC 9002, section 6).
+    /// lost only if a later one was answered, and only one is repeated as a probe, as in QUIC (RFC 9002, section 6).
     fn retry_unanswered(&mut self, local: &mut ShardContext<'_>, peer: NodeId) {
         let now = local.cx.now.monotonic;
         while let Some(oldest) = self.in_flight.first_entry()
-            && Some(*oldest.key()) < self.newest_stored
+            && Some(*oldest.key()) < self.newest_answered
             && now.since(oldest.get().sent_at) >= RESEND_AFTER_US
         {
             let row = oldest.remove().row;

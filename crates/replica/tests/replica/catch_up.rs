@@ -188,6 +188,39 @@ fn rows_are_sent_again_if_replies_are_lost() {
 }
 
 #[test]
+fn rejected_probe_reveals_lost_rows() {
+    let mut harness = with_missed_writes(LIMITS);
+    reconnect(&mut harness);
+    harness.sent.clear();
+    wait_while_alive(&mut harness, 1);
+    assert_eq!(answer_repairs(&mut harness, ReplicaStatus::NotOwner).len(), 1);
+    wait_while_alive(&mut harness, 1);
+    assert!(recipients(&harness, "Repair").len() >= WINDOW / 2);
+}
+
+#[test]
+fn second_long_silence_is_probed_too() {
+    let mut harness = with_missed_writes(LIMITS);
+    for number in KEYS..6 * KEYS {
+        harness.step(Input::PeerDown(C));
+        write(&mut harness, ClientPut { key: numbered(number), ..client_put("v") });
+    }
+    reconnect(&mut harness);
+    // After the last window, only rows that were read since the silence are in flight.
+    for silence in [0, 9, 0, 0, 0] {
+        wait_while_alive(&mut harness, silence);
+        for (_, id, message) in std::mem::take(&mut harness.sent) {
+            if message.name() == "Repair" {
+                harness.acknowledge(C, id, ReplicaStatus::DoneSynced);
+            }
+        }
+    }
+    harness.sent.clear();
+    wait_while_alive(&mut harness, 9);
+    assert_eq!(recipients(&harness, "Repair"), [C]);
+}
+
+#[test]
 fn slow_replies_count_as_progress_and_cause_few_copies() {
     let mut harness = with_missed_writes(LIMITS);
     reconnect(&mut harness);
