@@ -437,7 +437,9 @@ impl Shard {
             ScanWaiter::RangeRead(scan) => local.on_range_read_page(scan, result),
             ScanWaiter::Handoff(pass, target) => handoff.on_page(local, pass, target, result),
             ScanWaiter::Scrub(scan_id) => scrub.on_page(local, scan_id, result),
-            ScanWaiter::Leaf(leaf, peer) => anti_entropy.on_leaf_page(local, peer, leaf, result),
+            ScanWaiter::Leaf { comparison_id, peer, .. } => {
+                anti_entropy.on_leaf_page(local, peer, comparison_id, result);
+            }
             ScanWaiter::CatchUp(number, peer) => anti_entropy.on_catch_up_page(local, peer, number, result),
             ScanWaiter::CompareRange(scan) => local.on_compare_page(&scan, result),
             ScanWaiter::IndexPass => local.on_index_pass_page(result),

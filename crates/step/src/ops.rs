@@ -192,7 +192,7 @@ pub enum WriteWaiter {
 /// The maximum number of rows that a replica reads for one page of a key listing.
 pub const PAGE_ROWS: usize = 1_000;
 /// The number of rows per page for scans other than key listings, range reads and a peer's comparisons.
-pub(crate) const SCAN_BATCH_ROWS: usize = 128;
+pub const SCAN_BATCH_ROWS: usize = 128;
 
 /// The requester that is waiting for a page of scanned rows.
 #[derive(Clone, Debug)]
@@ -203,9 +203,8 @@ pub enum ScanWaiter {
     RangeRead(Box<RangeReadScan>),
     /// A round of hint delivery that is waiting for scanned hints, identified by its ID and target node.
     Handoff(u64, NodeId),
-    /// An anti-entropy comparison of Merkle leaves that is waiting for scanned rows, identified by its ID and
-    /// peer.
-    Leaf(u64, NodeId),
+    /// An anti-entropy comparison of Merkle leaves that is waiting for scanned rows.
+    Leaf { comparison_id: u64, peer: NodeId, limit: usize },
     /// A read of rows that a peer has missed, identified by its ID and the peer.
     CatchUp(u64, NodeId),
     /// The background scrub that is waiting for a page of scanned rows, with the ID of its cursor.
@@ -368,6 +367,7 @@ impl ScanWaiter {
             Self::ListKeys(scan) => scan.rows_left as usize,
             Self::RangeRead(scan) => scan.key_range.limit as usize,
             Self::CompareRange(scan) => scan.limit,
+            Self::Leaf { limit, .. } => *limit,
             _ => SCAN_BATCH_ROWS,
         }
     }

@@ -15,13 +15,17 @@ use gramme_object::{IncomingObject, Key, Object};
 use gramme_quorum::ReplicaPosition;
 use gramme_ring::{NodeId, PartitionId};
 use gramme_shard::{ChangeMarker, ShardContext, repair_durability, request_header};
-use gramme_step::{Instant, RequestId, ScanRange, ScanWaiter, SpaceUse, WriteOptions, WriteWaiter};
+use gramme_step::{
+    Instant, RequestId, SCAN_BATCH_ROWS, ScanRange, ScanWaiter, SpaceUse, WriteOptions, WriteWaiter,
+};
 use gramme_vclock::Context;
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{CompareRangeReply, ComparedKey, Priority, Repair};
 
 /// The timeout for anti-entropy responses, in microseconds.
 pub(super) const RESPONSE_TIMEOUT_US: u64 = 10_000_000;
+/// The number of local rows that a page may have, even if the peer has compared none of the previous one.
+const MIN_PAGE_ROWS: usize = 8;
 
 /// Adjacent Merkle leaves that differ from a peer's.
 #[derive(Clone, Debug)]
@@ -46,6 +50,8 @@ pub(super) struct LeafComparison {
     pub(super) after: Option<Key>,
     /// The current page of local rows in a Merkle leaf comparison, which the peer may request.
     pub(super) rows: Vec<(HashedKey, Bytes)>,
+    /// The maximum length of `rows`. Those beyond the end of the peer's page are read and sent again for the next one.
+    row_limit: usize,
     /// The position up to which `rows` is complete.
     pub(super) scanned_through: ScanBound,
     /// The state of the partition when the scan for `rows` started.
@@ -80,6 +86,7 @@ impl LeafComparison {
             next,
             last,
             rows: Vec::new(),
+            row_limit: SCAN_BATCH_ROWS,
             scanned_through: ScanBound::default(),
             scanned_at: None,
             received: Vec::new(),
@@ -106,7 +113,7 @@ impl LeafComparison {
             local.cx,
             rows,
             self.after.clone().map(|key| local.cluster.map.hash_key(key)),
-            ScanWaiter::Leaf(comparison_id, self.peer),
+            ScanWaiter::Leaf { comparison_id, peer: self.peer, limit: self.row_limit },
         );
     }
 
@@ -134,6 +141,7 @@ impl LeafComparison {
         reply: &CompareRangeReply,
     ) {
         self.through = ScanBound { hash: reply.through, key: reply.last_key.clone() };
+        self.adapt_row_limit();
         // The peer may hold acknowledged writes that it cannot read and that this node lacks.
         self.is_complete &= !reply.is_corrupt;
         let bytes = reply.objects.iter().map(|(_, stored)| stored.len() as u64).sum::<u64>();
@@ -167,6 +175,19 @@ impl LeafComparison {
         }
         self.received =
             others.into_iter().rev().map(|(hashed_key, stored)| (hashed_key.key, stored)).collect();
+    }
+
+    /// Limits the next page to about twice the local rows that the peer has just compared.
+    ///
+    /// Clients write to a partition while it waits for its copy. Without this limit, every page would list all those rows.
+    fn adapt_row_limit(&mut self) {
+        let compared = if self.through < self.scanned_through {
+            self.rows.partition_point(|(hashed_key, _)| self.through.covers(hashed_key))
+        } else {
+            // Deleted rows count toward the limit too.
+            self.row_limit
+        };
+        self.row_limit = SCAN_BATCH_ROWS.min(MIN_PAGE_ROWS + 2 * compared);
     }
 
     /// Returns `true` if the scan of the current page has covered the key and found no row.
