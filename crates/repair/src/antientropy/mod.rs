@@ -186,6 +186,7 @@ impl AntiEntropy {
         if let Some(mut schedule) = self.peers.remove(&peer) {
             schedule.stop(local.store);
             self.saved_pauses.insert(peer, schedule.pause);
+            self.saved_pauses.retain(|id, _| local.cluster.map.layout().is_member(*id));
         }
     }
 
@@ -566,6 +567,12 @@ impl AntiEntropy {
     fn finish_full_syncs(&mut self, local: &mut ShardContext<'_>, from: NodeId) {
         let Some(peer) = self.peers.get_mut(&from) else { return debug_panic!("the peer is unknown") };
         let completed = peer.finish_full_syncs(local, from);
+        for sync in &completed {
+            let gaps = local.store.gap_count(sync.partition);
+            for (id, peer) in &mut self.peers {
+                peer.on_full_sync(*id, sync, gaps);
+            }
+        }
         self.recovery.on_full_sync(local, &completed);
         self.retirement.on_full_sync(local, &completed);
         self.transfers.on_full_sync(local, &completed);

@@ -66,7 +66,7 @@ pub(super) struct PeerSchedule {
     /// The peer's seen-sets that an earlier full sync could not adopt, because some of those writes were
     /// still in transit.
     pub(super) previous_seen_sets: BTreeMap<PartitionId, PartitionSeenSet>,
-    /// The number of gaps that the last full sync from the peer has left in each seen-set that has any.
+    /// The number of gaps that the peer cannot fill, for each seen-set that has any.
     shared_gaps: BTreeMap<PartitionId, usize>,
     pub(super) hot_leaves: HotLeaves,
     pub(super) reports: ReportPoll,
@@ -285,13 +285,18 @@ impl PeerSchedule {
             local.store.unwatch(partition, peer);
             self.reports.incomplete.remove(&partition);
         }
-        for &CompletedSync { partition, .. } in &completed {
-            match local.store.gap_count(partition) {
-                0 => self.shared_gaps.remove(&partition),
-                gaps => self.shared_gaps.insert(partition, gaps),
-            };
-        }
         completed
+    }
+
+    /// Records that `sync` has left `gaps` in its seen-set. This is the schedule of `peer`, which need not be its source.
+    pub(super) fn on_full_sync(&mut self, peer: NodeId, sync: &CompletedSync, gaps: usize) {
+        if gaps == 0 {
+            self.shared_gaps.remove(&sync.partition);
+        } else if sync.peer == peer && sync.is_eligible {
+            self.shared_gaps.insert(sync.partition, gaps);
+        } else if let Some(shared) = self.shared_gaps.get_mut(&sync.partition) {
+            *shared = gaps.min(*shared);
+        }
     }
 
     /// Cancels all full syncs from this peer, because a local data loss has invalidated them.

@@ -1,8 +1,10 @@
 //! Tests that a copied page is one batch, and of the operations that race with it.
 
+use std::collections::BTreeSet;
+
 use bytes::Bytes;
 use gramme_object::{Key, Object};
-use gramme_ring::PartitionId;
+use gramme_ring::{NodeId, PartitionId};
 use gramme_step::{BatchOp, Input, RequestId};
 use gramme_vclock::{Actor, Dot};
 use gramme_wire::PeerMessage;
@@ -16,6 +18,7 @@ use crate::peers::*;
 use crate::recovery::recovering_harness;
 
 const ROWS: usize = 300;
+const LAST_COUNTER: u64 = 2 * ROWS as u64;
 
 fn connected() -> Harness {
     let mut harness = harness(3);
@@ -23,13 +26,20 @@ fn connected() -> Harness {
     harness
 }
 
+/// Returns [`ROWS`] rows of the default key's partition, whose dots have every second counter after `after`.
+fn rows(harness: &Harness, prefix: &str, after: u64) -> Vec<(Key, Bytes)> {
+    let partition = harness.partition();
+    let names =
+        (0..).map(|number| Key::new("default", "b", format!("{prefix}{number}")).expect("valid parts"));
+    let keys = names.filter(|key| harness.partition_of(key) == partition).take(ROWS);
+    let objects = (1..).map(|number: u64| value(Dot::new(Actor(9), after + 2 * number)).encode().into());
+    keys.zip(objects).collect()
+}
+
 /// Requests a page of [`ROWS`] rows, which includes the default key.
 fn request_page(harness: &mut Harness) -> Input {
-    let partition = harness.partition();
-    let names = (0..).map(|number| Key::new("default", "b", format!("x{number}")).expect("valid parts"));
-    let keys = names.filter(|key| harness.partition_of(key) == partition).take(ROWS - 1).chain([key()]);
-    let objects = (1..).map(|number: u64| value(Dot::new(Actor(9), 2 * number)).encode().into());
-    let rows = keys.zip(objects).collect();
+    let mut rows = rows(harness, "x", 0);
+    rows[ROWS - 1].0 = key();
     request_page_of(harness, rows)
 }
 
@@ -161,32 +171,104 @@ fn only_recovering_owner_withholds_seen_set_with_many_gaps() {
     }
 }
 
+/// Runs exchanges with peers that have the same rows, and have seen the writes up to the counter that `seen_by` returns. A peer
+/// for which it returns `None` is recovering. Returns the number of full syncs.
+fn sync_seen_sets(harness: &mut Harness, seen_by: impl Fn(NodeId) -> Option<u64>) -> usize {
+    let mut syncs = 0;
+    harness.drive(70 * SECOND, |harness, peer, message| {
+        let PeerMessage::Roots(request) = message else { return None };
+        syncs += request.seen_set_partitions.len();
+        let seen = |&partition: &PartitionId| PartitionSeenSet {
+            partition,
+            disk_id: 0,
+            dots: seen_up_to(Actor(9), seen_by(peer).unwrap_or(1)),
+            epoch: Default::default(),
+            ballots: Default::default(),
+        };
+        Some(PeerMessage::RootsReply(RootsReply {
+            is_same: true,
+            roots: Vec::new(),
+            ineligible: if seen_by(peer).is_none() { vec![harness.partition()] } else { Vec::new() },
+            seen: request.seen_set_partitions.iter().map(seen).collect(),
+            fenced: harness.replica.layout().id(),
+        }))
+    });
+    syncs
+}
+
+/// Returns a node that has seen every second write up to [`LAST_COUNTER`].
+fn with_gaps() -> Harness {
+    let mut harness = connected();
+    let page = request_page(&mut harness);
+    harness.step(page);
+    harness
+}
+
+fn has_gaps(harness: &Harness) -> bool {
+    harness.replica.stats().seen_set_bytes >= 8 * ROWS as u64
+}
+
 #[test]
 fn full_sync_fills_gaps_of_overwritten_writes_and_is_not_repeated() {
-    for peers_have_writes in [true, false] {
+    for (seen, syncs) in [(LAST_COUNTER, 1), (1, 2)] {
+        let mut harness = with_gaps();
+        assert_eq!(sync_seen_sets(&mut harness, |_| Some(seen)), syncs);
+        assert_eq!(has_gaps(&harness), seen < LAST_COUNTER);
+    }
+}
+
+#[test]
+fn peer_fills_gaps_after_its_recovery() {
+    let mut harness = with_gaps();
+    sync_seen_sets(&mut harness, |_| None);
+    assert!(has_gaps(&harness));
+    sync_seen_sets(&mut harness, |_| Some(LAST_COUNTER));
+    assert!(!has_gaps(&harness));
+}
+
+#[test]
+fn peer_that_could_not_fill_earlier_gaps_fills_new_ones() {
+    let mut harness = with_gaps();
+    sync_seen_sets(&mut harness, |_| Some(1));
+    harness.step(Input::PeerDown(C));
+    harness.step(Input::PeerUp(C));
+    sync_seen_sets(&mut harness, |peer| Some(if peer == C { LAST_COUNTER } else { 1 }));
+    assert!(!has_gaps(&harness));
+
+    harness.store_rows(rows(&harness, "y", LAST_COUNTER));
+    sync_seen_sets(&mut harness, |peer| Some(if peer == B { 2 * LAST_COUNTER } else { 1 }));
+    assert!(!has_gaps(&harness));
+}
+
+/// The local rows are those that clients have written during a long recovery.
+#[test]
+fn local_rows_are_not_read_again_for_every_page_of_peer() {
+    for pages in [1, 10, 100] {
         let mut harness = connected();
-        let page = request_page(&mut harness);
-        harness.step(page);
-        let mut syncs = 0;
-        harness.drive(70 * SECOND, |harness, _, message| {
-            let PeerMessage::Roots(request) = message else { return None };
-            syncs += request.seen_set_partitions.len();
-            let seen = |&partition: &PartitionId| PartitionSeenSet {
-                partition,
-                disk_id: 0,
-                dots: seen_up_to(Actor(9), if peers_have_writes { 2 * ROWS as u64 } else { 1 }),
-                epoch: Default::default(),
-                ballots: Default::default(),
-            };
-            Some(PeerMessage::RootsReply(RootsReply {
-                is_same: true,
-                roots: Vec::new(),
-                ineligible: Vec::new(),
-                seen: request.seen_set_partitions.iter().map(seen).collect(),
-                fenced: harness.replica.layout().id(),
+        harness.store_rows(rows(&harness, "y", 0));
+        let Input::Message { message: PeerMessage::CompareRangeReply(page), .. } = request_page(&mut harness)
+        else {
+            panic!("no page")
+        };
+        let (first, last) = harness.partition().range();
+        let mut compared = BTreeSet::new();
+        let mut requests = 0;
+        let mut sent_keys = 0;
+        harness.drive(5 * SECOND, |_, _, message| {
+            let PeerMessage::CompareRange(range) = message else { return None };
+            let through = range.last.min(range.first.saturating_add((last - first) / pages));
+            let keys = range.keys.iter().map(|row| row.key.clone());
+            compared.extend(keys.filter(|key| PARTITIONER.hash(key.partition_key()).0 <= through));
+            requests += 1;
+            sent_keys += range.keys.len();
+            Some(PeerMessage::CompareRangeReply(CompareRangeReply {
+                objects: Vec::new(),
+                through,
+                ..page.clone()
             }))
         });
-        assert_eq!(syncs, if peers_have_writes { 1 } else { 2 });
-        assert_eq!(harness.replica.stats().seen_set_bytes < 8 * ROWS as u64, peers_have_writes);
+        assert_eq!(compared.len(), ROWS);
+        assert!(requests <= pages + 5, "{requests} requests for {pages} pages");
+        assert!(sent_keys <= 6 * ROWS, "{sent_keys} keys for {pages} pages");
     }
 }
