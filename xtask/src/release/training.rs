@@ -10,7 +10,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use anyhow::{Context, ensure};
-use serde_json::Value;
+use serde::Deserialize;
 
 use crate::run::{ChildGuard, output, text};
 use crate::tools::{self, Tool};
@@ -22,6 +22,18 @@ const REDIS_COMMANDS: [&str; 4] = [
     "INCR counter:__rand_int__",
     "HSET hash:__rand_int__ field:__rand_int__ value",
 ];
+
+/// The part of `cluster.json` that the training needs.
+#[derive(Deserialize)]
+struct Cluster {
+    nodes: Vec<Node>,
+}
+
+#[derive(Deserialize)]
+struct Node {
+    redis: SocketAddr,
+    pid: u64,
+}
 
 /// Runs three nodes of the binary `server` in `directory`, sends requests, and stops the nodes gracefully. Returns
 /// their process IDs. `client` is the binary that runs `gramme bench`.
@@ -36,8 +48,8 @@ pub(super) fn run(server: &Path, client: &Path, directory: &Path) -> anyhow::Res
     let is_ready = BufReader::new(stdout).lines().map_while(Result::ok).any(|line| line == "ready");
     ensure!(is_ready, "gramme dev exited before it was ready ({})", dev.0.wait()?);
     let cluster_file = directory.join("cluster.json");
-    let cluster: Value = serde_json::from_slice(&fs::read(&cluster_file)?)?;
-    let nodes = cluster["nodes"].as_array().context("cluster.json has no nodes")?;
+    let Cluster { nodes } =
+        serde_json::from_slice(&fs::read(&cluster_file)?).context("cannot parse cluster.json")?;
 
     for interface in ["http", "native"] {
         for workload in ["put", "get"] {
@@ -49,10 +61,9 @@ pub(super) fn run(server: &Path, client: &Path, directory: &Path) -> anyhow::Res
     }
     // An idle node and a node that batches requests take different paths.
     for (node, connections) in nodes.iter().zip(["1", "8", "50"]) {
-        let address: SocketAddr = node["redis"].as_str().context("a node has no Redis address")?.parse()?;
         for request in REDIS_COMMANDS {
             let mut bench = REDIS_BENCHMARK.command()?;
-            bench.args(["--csv", "-p", &address.port().to_string(), "-c", connections]);
+            bench.args(["--csv", "-p", &node.redis.port().to_string(), "-c", connections]);
             tools::run(bench.args(["-n", "5000", "-r", "2000"]).args(request.split(' ')))?;
         }
     }
@@ -60,5 +71,5 @@ pub(super) fn run(server: &Path, client: &Path, directory: &Path) -> anyhow::Res
     output("sh", &["-c", &format!("kill -TERM {}", dev.0.id())])?;
     let status = dev.0.wait()?;
     ensure!(status.success(), "gramme dev failed ({status})");
-    nodes.iter().map(|node| node["pid"].as_u64().context("a node has no process ID")).collect()
+    Ok(nodes.iter().map(|node| node.pid).collect())
 }
