@@ -1,6 +1,7 @@
 //! Tests for key listings: quorums, merging, pagination, and the work that a page takes.
 
 use std::collections::BTreeSet;
+use std::ops::Range;
 
 use bytes::Bytes;
 use gramme_api::{ClientPut, ClientRequest, Cursor, KeysPage, Response};
@@ -109,14 +110,19 @@ impl Harness {
         self.sent.clear();
     }
 
-    /// Lists a page of the bucket `b`, and stores `row` after the local scan has read its rows.
-    fn list_during_write(&mut self, peer: &mut Self, after: Option<Cursor>, row: (Key, Bytes)) {
+    /// Lists a page of the bucket `b`, and calls `meanwhile` after the local scan has read its rows.
+    fn list_slowly(
+        &mut self,
+        peer: &mut Self,
+        after: Option<Cursor>,
+        meanwhile: impl FnOnce(&mut Self, &mut Self),
+    ) {
         self.held_reads = Some(Vec::new());
         self.list("default", Some("b"), after);
         self.serve_reads_from(peer);
         let pages = self.held_reads.take().expect("held reads");
         assert!(!pages.is_empty());
-        self.store_rows([row]);
+        meanwhile(self, peer);
         for page in pages {
             self.step(page);
         }
@@ -287,22 +293,24 @@ fn restarted_node_reads_other_buckets_only_once() {
     assert_listed(&local.list_all(&mut peer, Some("c")), &rows);
 }
 
+/// Returns `count` rows of `bucket` that `actor` has written.
+fn rows_with_hashes(bucket: &str, actor: u64, count: usize, hashes: Range<u64>) -> Vec<(Key, Bytes)> {
+    let keys = (0..).map(|number| Key::new("default", bucket, format!("k{number}")).expect("valid parts"));
+    let values = (1..).map(|number| Bytes::from(value(Dot::new(Actor(actor), number)).encode()));
+    keys.filter(|key| hashes.contains(&PARTITIONER.hash(key.partition_key()).0))
+        .zip(values)
+        .take(count)
+        .collect()
+}
+
 #[test]
 fn leaf_of_several_pages_is_read_only_once_and_hides_no_key() {
-    let hash = |key: &Key| PARTITIONER.hash(key.partition_key()).0;
-    let in_first_leaf = |bucket: &str, actor: u64, count: usize, below: u64| {
-        let keys =
-            (0..).map(|number| Key::new("default", bucket, format!("k{number}")).expect("valid parts"));
-        let values = (1..).map(|number| Bytes::from(value(Dot::new(Actor(actor), number)).encode()));
-        keys.filter(|key| hash(key) < below).zip(values).take(count).collect::<Vec<_>>()
-    };
     let leaf_end = u64::MAX >> 9;
-    let many = in_first_leaf("c", 7, 2 * LIMIT as usize + 10, leaf_end);
+    let many = rows_with_hashes("c", 7, 2 * LIMIT as usize + 10, 0..leaf_end);
     // The first page covers the hashes of these keys.
-    let early = in_first_leaf("d", 8, 1, leaf_end / 8);
-    let concurrent = in_first_leaf("e", 9, 1, leaf_end / 8);
-    let candidates = in_first_leaf("c", 10, 20, u64::MAX >> 3);
-    let mut in_other_leaves = candidates.into_iter().filter(|(key, _)| hash(key) > leaf_end);
+    let early = rows_with_hashes("d", 8, 1, 0..leaf_end / 8);
+    let concurrent = rows_with_hashes("e", 9, 1, 0..leaf_end / 8);
+    let mut in_other_leaves = rows_with_hashes("c", 10, 3, 2 * leaf_end..9 * leaf_end).into_iter();
     let mut before = connected(3);
     before.store_rows(many.into_iter().chain(early.clone()));
     let mut local = start_harness(3, before.disk.clone(), LIMITS);
@@ -313,7 +321,8 @@ fn leaf_of_several_pages_is_read_only_once_and_hides_no_key() {
 
     let mut after = None;
     for _ in 0..3 {
-        local.list_during_write(&mut peer, after, in_other_leaves.next().expect("enough keys"));
+        let row = in_other_leaves.next().expect("enough keys");
+        local.list_slowly(&mut peer, after, |local, _| local.store_rows([row]));
         after = local.take_page().next;
         local.store_rows(concurrent.clone());
     }
@@ -326,18 +335,28 @@ fn leaf_of_several_pages_is_read_only_once_and_hides_no_key() {
 
 #[test]
 fn key_that_is_written_while_its_leaf_is_listed_is_not_hidden() {
-    let row = |bucket: &str, counter: u64| {
-        let mut keys =
-            (0..).map(|number| Key::new("default", bucket, format!("k{number}")).expect("valid parts"));
-        let key = keys.find(|key| PARTITIONER.hash(key.partition_key()).0 < u64::MAX >> 9).expect("a key");
-        (key, Bytes::from(value(Dot::new(Actor(7), counter)).encode()))
-    };
-    let mut local = connected(3);
-    let mut peer = connected(3);
-    local.store_rows([row("b", 1)]);
-    local.list_during_write(&mut peer, None, row("c", 2));
-    local.take_page();
-    assert_listed(&local.list_all(&mut peer, Some("c")), &[row("c", 2)]);
+    let leaf_end = u64::MAX >> 9;
+    for has_second_page in [false, true] {
+        let mut local = connected(3);
+        let mut peer = connected(3);
+        let count = if has_second_page { 3 * LIMIT as usize / 2 } else { 1 };
+        local.store_rows(rows_with_hashes("b", 7, count, 0..leaf_end));
+        let late = rows_with_hashes("c", 8, 1, leaf_end / 8 * 7..leaf_end);
+        let first_page = |local: &mut Harness, peer: &mut Harness| {
+            local.list("default", Some("b"), None);
+            local.serve_reads_from(peer);
+            local.take_page().next
+        };
+        let after = first_page(&mut local, &mut peer);
+        assert_eq!(after.is_some(), has_second_page);
+        local.list_slowly(&mut peer, after, |local, peer| {
+            local.store_rows(late.clone());
+            // Another listing overtakes the slow one.
+            first_page(local, peer);
+        });
+        local.take_page();
+        assert_listed(&local.list_all(&mut peer, Some("c")), &late);
+    }
 }
 
 /// A listing request is stale if any partition in its range has changed, not only the first.

@@ -161,7 +161,8 @@ impl ShardStore {
         let has_start = |leaf: u32| {
             let start = leaf_range(partition, bits, leaf).0;
             let starts_in_page = start > first || (start == first && after.is_none());
-            (starts_in_page && is_current[leaf as usize]) || earlier.iter().any(|read| read.leaf == leaf)
+            // Another listing may have recorded `earlier` after a write that this page lacks.
+            is_current[leaf as usize] && (starts_in_page || earlier.iter().any(|read| read.leaf == leaf))
         };
         let has_end = |leaf: u32| {
             let end = leaf_range(partition, bits, leaf).1;
