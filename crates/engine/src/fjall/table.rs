@@ -23,8 +23,8 @@ use crate::Supervisor;
 
 /// The size of the rows after which a block ends.
 pub(super) const BLOCK_BYTES: u64 = 4 << 10;
-/// The size of a table's Bloom filter, which stays in memory. It has 0.3 % false positives, and a read consults one per run.
-const FILTER_BITS_PER_KEY: f32 = 12.0;
+/// The size of a table's Bloom filter, which stays in memory. It has 0.05 % false positives, and a read consults one per run.
+const FILTER_BITS_PER_KEY: f32 = 16.0;
 /// The size below which a value barely shrinks if it is compressed alone.
 const MIN_COMPRESSIBLE_BYTES: usize = 128;
 /// The size of the rows between two measurements of a new table, and between two pauses.
