@@ -77,5 +77,5 @@ pub(crate) struct SweepArgs {
 pub(crate) fn sweep(args: &SweepArgs) -> anyhow::Result<()> {
     let engine = format!("env.GRAMME_FULL_SWEEP='{}'", args.engine);
     let test = ["--locked", "--config", &engine, "--test", "sweep", "--", "--nocapture", "store_survives"];
-    cargo(&[&["test", "--profile", CI_PROFILE][..], &ALL_BUT_XTASK[..], &test].concat())
+    cargo(&[&["test", "--profile", "soak", "--package", "gramme-storage"][..], &test].concat())
 }

@@ -33,6 +33,8 @@ const UNMERGED_RUNS: u64 = 7;
 const SAMPLE_STRIDE: usize = 53;
 /// The number of concurrent workloads, which mostly wait.
 const THREADS: usize = 4;
+/// The full sweep does not share the machine with other tests.
+const FULL_THREADS: usize = 24;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Workload {
@@ -375,8 +377,10 @@ fn fail_operations(sweep: &Sweep, stride: usize) {
             std::iter::from_fn(|| faults.lock().expect("no panic").next()).map(|fault| sweep.run(fault));
         results.filter_map(Result::err).inspect(|failure| println!("{failure}")).count()
     };
+    let threads = if stride == 1 { FULL_THREADS } else { THREADS };
     let failures: usize = thread::scope(|scope| {
-        [(); THREADS].map(|()| scope.spawn(run)).map(|thread| thread.join().expect("no panic")).iter().sum()
+        let threads: Vec<_> = (0..threads).map(|_| scope.spawn(run)).collect();
+        threads.into_iter().map(|thread| thread.join().expect("no panic")).sum()
     });
     println!("{:?}: {count} fault points, {failures} failed", sweep.workload);
     assert_eq!(failures, 0);
