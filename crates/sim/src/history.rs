@@ -43,7 +43,7 @@ pub struct KeyRecord {
     /// The time spans during which a new cluster layout that changed this key's owners or data transfer stage
     /// had not reached every node.
     ///
-    /// Each span lasts from when the first node adopted the layout until all nodes had it.
+    /// Each span lasts from when the first node adopted the layout, or a node lost it, until all nodes had it.
     #[serde(default)]
     pub transfers: Vec<(u64, u64)>,
 }

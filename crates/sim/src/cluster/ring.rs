@@ -187,8 +187,19 @@ impl Cluster {
         let this = &mut self.nodes[node];
         let Some(layout) = this.replica.as_ref().map(Replica::layout) else { return };
         let layout_id = layout.id();
-        if std::mem::replace(&mut this.layout_id, layout_id) == layout_id {
+        let previous = std::mem::replace(&mut this.layout_id, layout_id);
+        if previous == layout_id {
             return;
+        }
+        // A node whose disk was rolled back acts like one that the later layouts have not reached yet.
+        if layout_id < previous
+            && let Some(forgotten) = self.layouts.get(&previous)
+        {
+            for (named, record) in self.keys.iter().zip(&mut self.history.keys) {
+                if forgotten.epoch(forgotten.partition_of(named.hash)) > layout_id {
+                    record.transfers.push((self.now, u64::MAX));
+                }
+            }
         }
         let known = match self.layouts.get(&layout_id) {
             Some(known) => *known == *layout,
