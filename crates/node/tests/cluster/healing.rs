@@ -91,8 +91,9 @@ fn corrupt_files_are_repaired() -> anyhow::Result<()> {
             let size = |path: &PathBuf| std::fs::metadata(path).map_or(0, |file| file.len());
             let largest = tables.into_iter().max_by_key(size).context("the engine has no files")?;
             let mut bytes = std::fs::read(&largest)?;
-            let middle = bytes.len() / 2;
-            bytes[middle] ^= 1;
+            // The objects fill about half of the table. The records that follow them are read when the store opens.
+            let among_objects = bytes.len() / 4;
+            bytes[among_objects] ^= 1;
             std::fs::write(&largest, bytes)?;
         } else {
             tables.iter().try_for_each(|path| std::fs::write(path, b"nothing"))?;
