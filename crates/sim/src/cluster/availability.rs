@@ -357,12 +357,6 @@ impl AvailabilityCheck {
         self.apply(condition);
         self.past.push(self.episode.condition);
         self.episode = Episode::new(condition, &self.cluster);
-        if matches!(condition, Condition::AllSlow(Slowdown::Syncs { .. })) {
-            // The random load can leave a disk unused for seconds. Until its first write, it seems healthy to every node.
-            for number in 0..KEYS_PER_KIND {
-                self.send(Op::Put, Op::Put.key(number));
-            }
-        }
         if matches!(condition, Condition::Healthy) {
             self.run_load(GRACE_PERIOD_US / SECOND_US + 3);
             while !self.has_failed() && !self.degraded_nodes().is_empty() {
