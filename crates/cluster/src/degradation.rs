@@ -164,6 +164,15 @@ impl ClusterState {
         others.chain(self.latency_report()).any(|report| report.is_active)
     }
 
+    /// Returns `true` if `report`, which `from` has just sent, has a new write latency that is slow beside this node's.
+    ///
+    /// The caller must then measure the disk, which may seem fast only because it has been idle.
+    pub fn reports_slower_write(&self, cx: &StepContext, from: NodeId, report: &LatencyReport) -> bool {
+        let local_us = self.latency_report().map_or(0, |local| local.write_us);
+        report.write_us > limit_us(DISK_FLOOR_US, local_us)
+            && self.recent_report(cx, from).is_none_or(|previous| previous.write_us != report.write_us)
+    }
+
     fn recent_report(&self, cx: &StepContext, node: NodeId) -> Option<&LatencyReport> {
         self.peers.recent_heartbeat(node, cx.now.monotonic)?.latencies.as_ref()
     }

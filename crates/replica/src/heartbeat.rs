@@ -10,7 +10,7 @@ use gramme_gossip::{Input as GossipInput, MemberState};
 use gramme_ring::NodeId;
 use gramme_step::{DurabilityLevel, Effect, Instant, ShardEvent, Timer, WriteWaiter};
 use gramme_wire::PeerMessage;
-use gramme_wire::peer::{Heartbeat, Priority, SignedPosition};
+use gramme_wire::peer::{Heartbeat, LatencyReport, Priority, SignedPosition};
 
 use crate::global::GlobalStep;
 use crate::shard::Shard;
@@ -190,6 +190,9 @@ impl GlobalStep<'_> {
         let previous = self.cluster.peers.heartbeat(from);
         let peer_lost_data = heartbeat.data_loss_count > 0
             && previous.is_some_and(|previous| loss_state(previous) != loss_state(&heartbeat));
+        if let Some(report) = &heartbeat.latencies {
+            self.probe_disk(from, report);
+        }
         self.record_heartbeat(from, heartbeat);
         if peer_lost_data {
             self.for_each_shard(|cluster, shard| shard.on_peer_data_loss(cluster));
@@ -240,6 +243,14 @@ impl GlobalStep<'_> {
             }
         }
         cluster.peers.transfer_pause = cluster.peers.transfer_pause.max(heartbeat.transfer_pause);
+    }
+
+    /// Syncs a write if a peer could otherwise become degraded by comparison with an idle disk that is just as slow.
+    fn probe_disk(&mut self, from: NodeId, report: &LatencyReport) {
+        let Self { cluster, shard: Shard { cx, .. }, .. } = self;
+        if cx.commit_lag_us() == 0 && cluster.reports_slower_write(cx, from, report) {
+            cx.commit(Vec::new(), DurabilityLevel::Synced, Priority::Foreground);
+        }
     }
 
     fn record_heartbeat(&mut self, from: NodeId, heartbeat: Heartbeat) {

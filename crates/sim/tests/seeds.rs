@@ -110,6 +110,7 @@ fn regression_seeds_violate_no_invariant() {
         Settings::from_seed(66_351, 1_560),
         // Among equally slow disks, an idle one seemed fast, and the other nodes became degraded.
         Settings::from_seed(50_216, 0),
+        Settings::from_seed(92_580, 0),
     ];
     for settings in found {
         let settings = Settings { has_mixed_versions: false, ..settings };

@@ -116,6 +116,17 @@ fn disk_reports_its_last_write_until_next_one_ends() {
 }
 
 #[test]
+fn idle_disk_is_measured_once_for_each_slow_write_of_peer() {
+    let mut harness = harness(3);
+    for (write_us, is_measured) in [(90_000, false), (SECOND, true), (SECOND, false), (2 * SECOND, true)] {
+        harness.commit_all();
+        harness.syncs.clear();
+        harness.receive_report(B, LatencyReport { write_us, ..LatencyReport::default() });
+        assert_eq!(harness.syncs.contains(&true), is_measured, "{write_us} us");
+    }
+}
+
+#[test]
 fn lossy_node_sheds_clients_although_it_suspects_peer() {
     let mut harness = in_zones("aaa");
     for reporter in [B, C] {
