@@ -118,6 +118,7 @@ fn disk_reports_its_last_write_until_next_one_ends() {
 #[test]
 fn idle_disk_is_measured_once_for_each_slow_write_of_peer() {
     let mut harness = harness(3);
+    harness.connect();
     for (write_us, is_measured) in [(90_000, false), (SECOND, true), (SECOND, false), (2 * SECOND, true)] {
         harness.commit_all();
         harness.syncs.clear();
