@@ -55,6 +55,9 @@ pub struct VersionInfo {
     pub expires_ms: Option<u64>,
     /// The size of the value, or `None` if it was deleted or has expired.
     pub bytes: Option<usize>,
+    /// Whether the version holds changes to a collection's other versions, with which it does not conflict.
+    #[serde(default)]
+    pub patch: bool,
     /// The position of a strict key's version in the order of its versions. The highest rank wins.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rank: Option<String>,
@@ -159,8 +162,14 @@ fn describe_contents(replica: &ReplicaVersions) -> String {
             (None, _) => format!("{dot} (deleted)"),
         }
     };
-    let versions = versions.iter().map(version).collect::<Vec<_>>().join(", ");
-    if is_owner { versions } else { format!("{versions}, stored as a hint") }
+    let mut text = versions.iter().filter(|info| !info.patch).map(version).collect::<Vec<_>>().join(", ");
+    if !is_owner {
+        text += ", stored as a hint";
+    }
+    for patch in versions.iter().filter(|info| info.patch) {
+        text += &format!("\n+ patch {}", version(patch));
+    }
+    text
 }
 
 fn format_rfc3339(millis: u64) -> humantime::Rfc3339Timestamp {

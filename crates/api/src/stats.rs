@@ -56,8 +56,8 @@ gramme_base::stats! {
             puts_deduplicated,
             /// CRDT writes that shared the put of another request, because both were waiting for the same key.
             puts_combined,
-            /// Writes of a patch that were sent again with the whole collection, because a replica lacked its base.
-            collection_bases_sent,
+            /// Writes of a patch that were sent again with further layers of the collection, because a replica lacked them.
+            collection_writes_resent,
             /// Puts with scripts or transactions that this node passed to its script threads.
             script_batches,
             /// Operations on strict keys that this node proposed, including reads.

@@ -279,10 +279,24 @@ bugs! {
     PatchDropEarlier,
     /// patches: leave no mark for a removed entry
     PatchForgetRemoval,
+    /// patches: drop the patches that a write does not absorb
+    PatchKeepOnlyBases,
+    /// patches: drop the removal of an entry that no base has
+    PatchDropUnbasedRemoval,
+    /// patches: copy an absorbed entry without merging it with the other versions
+    PatchCopyAbsorbed,
+    /// patches: take the score beneath an entry from the merged state instead of the chain
+    PatchBeneathFromMerged,
+    /// patches: ignore loose patches in lengths and ranks
+    PatchIgnoreLoose,
+    /// patches: chain all versions by time instead of by their parents
+    PatchChainByTime,
     /// patches: omit the entries of a patch that is concurrent with a fold or another patch
     PatchDropConcurrentMark,
     /// patches: store a patch whose withheld base is unknown
     PatchWithoutBase,
+    /// patches: store a patch although a withheld patch beneath it is unknown
+    PatchWithoutLowerPatch,
     /// upgrades: raise the cluster version although a member does not support it
     UpgradeWithoutSupport,
     /// upgrades: accept a put with a new feature before the cluster version allows it
@@ -343,6 +357,7 @@ impl Bug {
             Self::WakeAtStage
                 | Self::IgnoreWakeDuringRead
                 | Self::PatchWithoutBase
+                | Self::PatchWithoutLowerPatch
                 | Self::ConfirmEarly
                 | Self::ConfirmStaged
                 | Self::StrictOwnPromiseLate

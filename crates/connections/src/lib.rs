@@ -4,6 +4,7 @@
 mod client_id;
 mod client_socket;
 mod interface;
+pub mod offload;
 mod pause_detector;
 pub mod registry;
 mod rejections;

@@ -4,13 +4,16 @@
 //! [`crate::read_router::ReadRouter`] chooses, responds to the client after R replies, and sends read repairs to the
 //! owners whose replies, including late ones, show that they are out of date. A client's get first tries the shorter
 //! path in `local_get.rs`.
+//!
+//! The local replica often replies last for a busy key, because it waits until its newest write is durable. A dot identifies
+//! its value, so the get takes the layers that other replicas omit from the local cache, instead of having them transferred.
 
 use bytes::Bytes;
 use gramme_api::{BucketProperties, ClientGet, GetResult, HashedKey, Response};
 use gramme_base::{Backoff, debug_panic};
 use gramme_cluster::{ClusterState, QuorumSpec};
 use gramme_gossip::MemberState;
-use gramme_object::{Excerpt, Key, Object, Projection, ReadObject, limits};
+use gramme_object::{Excerpt, Key, Object, OutgoingObject, Projection, ReadObject, limits};
 use gramme_quorum::{
     DotQuery, GetAction, GetError, GetFsm, GetOptions, GetReply, ReplicaError, ReplicaSet, ReplyExtras,
 };
@@ -53,9 +56,17 @@ type ReadParams = (u32, Option<Box<peer::ReadExtras>>);
 pub(crate) struct PendingQuery {
     get: RequestId,
     pub(crate) query: DotQuery,
-    /// Whether this follow-up query of a get fetches large values that replicas omitted from their first
-    /// replies. If `false`, it only checks whether specific versions were superseded.
-    is_value_fetch: bool,
+    kind: QueryKind,
+}
+
+/// The purpose of a follow-up query. Every query also checks whether its versions were superseded.
+#[derive(Clone, Debug)]
+enum QueryKind {
+    Check,
+    /// Fetches large values that the replica has omitted.
+    Values,
+    /// Fetches an excerpt of the replica's versions and these encoded replies.
+    Excerpt(Bytes),
 }
 
 impl PendingQuery {
@@ -67,9 +78,11 @@ impl PendingQuery {
         extras: Option<&peer::ReadReplyExtras>,
     ) -> GetAction {
         let superseded = extras.map(|extras| extras.superseded.as_slice()).unwrap_or_default();
-        match self.is_value_fetch {
-            true => get.on_values(self.query.node, reply, superseded, &to_reply_extras(extras)),
-            false => get.on_dots_checked(self.query.node, reply, superseded, &to_reply_extras(extras)),
+        let extras = to_reply_extras(extras);
+        match self.kind {
+            QueryKind::Check => get.on_dots_checked(self.query.node, reply, superseded, &extras),
+            QueryKind::Values => get.on_values(self.query.node, reply, superseded, &extras),
+            QueryKind::Excerpt(_) => get.on_excerpt(self.query.node, reply, superseded, &extras),
         }
     }
 }
@@ -148,6 +161,42 @@ impl Request for PendingGet {
     const DEADLINE_TIMER: Option<fn(RequestId) -> Timer> = Some(Timer::Get);
 }
 
+impl PendingGet {
+    /// Adds the layers that `reply` omits and that the local replica has cached.
+    fn supply_layers(&self, local: &ShardContext<'_>, reply: &mut GetReply) {
+        if let GetReply::Object(object) | GetReply::Ineligible(object, _) = reply
+            && !object.missing().is_empty()
+            && let Some(cached) = local.store.cached(&self.hashed_key)
+        {
+            object.supply_layers(&cached.object);
+        }
+    }
+
+    /// Returns `true` if the get is part of a CRDT write, which cannot continue until the local replica has loaded the key.
+    fn is_awaiting_load(&self, local: &ShardContext<'_>) -> bool {
+        matches!(self.requester, GetRequester::PendingPut(_))
+            && self.hashed_key.key.is_crdt()
+            && self.fsm.is_owner(local.cx.local_id())
+            && self.fsm.is_pending(local.cx.local_id())
+            && local.store.cached(&self.hashed_key).is_none()
+    }
+
+    /// Returns `true` if the first reply of `to` may omit large values.
+    fn may_omit(&self, local: &ShardContext<'_>, to: NodeId) -> bool {
+        if to == local.cx.local_id() {
+            return false;
+        }
+        if !self.fsm.is_owner(to) {
+            return self.hashed_key.key.is_crdt();
+        }
+        let has_layers = || {
+            local.store.cached(&self.hashed_key).is_some_and(|cached| cached.object.collection_bytes() > 0)
+        };
+        self.route.value_source != Some(to)
+            || self.fsm.is_owner(local.cx.local_id()) && (has_layers() || self.is_awaiting_load(local))
+    }
+}
+
 impl Entry<PendingGet> {
     fn to_result(&self, local: &ShardContext<'_>, object: ReadObject) -> Result<GetResult, GetError> {
         local.get_result(&self.hashed_key.key, object, self.allow_mult, self.fsm.owners_responded())
@@ -168,7 +217,7 @@ impl Entry<PendingGet> {
     }
 
     /// Returns the projection to send to `to`. Excerpts are needed only from remote owners, and only if the local
-    /// replica does not provide the values.
+    /// replica does not provide the values. If that turns out to be slow or stale, the get asks for one separately.
     fn projection_for(&self, cx: &StepContext, to: NodeId) -> Option<&Projection> {
         let is_needed = to != cx.local_id() && self.route.value_source != Some(cx.local_id());
         self.fsm.projection().filter(|_| is_needed && self.fsm.is_owner(to))
@@ -327,15 +376,23 @@ impl Coordinator {
             GetAction::SessionNotSatisfied => return self.on_session_not_satisfied(local, id),
             GetAction::CheckDots(queries) => {
                 cx.stats.gets_second_round += 1;
-                return self.send_queries(local, id, queries, false);
+                return self.send_queries(local, id, queries, &QueryKind::Check);
             }
             GetAction::FetchValues(queries) => {
                 cx.timers.set(cx.now.monotonic + VALUE_TIMEOUT_US, Timer::GetValue(id));
-                return self.send_queries(local, id, queries, true);
+                return self.send_queries(local, id, queries, &QueryKind::Values);
+            }
+            GetAction::FetchExcerpt { query, merged } => {
+                cx.timers.set(cx.now.monotonic + VALUE_TIMEOUT_US, Timer::GetValue(id));
+                return self.send_queries(local, id, vec![query], &QueryKind::Excerpt(merged));
             }
             GetAction::Respond(object) => {
                 get.limit_deadline(cx, linger_us);
-                self.memory.mark_lingering(&mut get.memory);
+                self.collection_permits.mark_lingering(
+                    &self.memory,
+                    &mut get.memory,
+                    &get.state.hashed_key.key,
+                );
                 if get.key_range.is_none() {
                     cx.stats.record_siblings(object.sibling_count());
                 }
@@ -426,6 +483,10 @@ impl Coordinator {
     /// another.
     pub fn on_get_value_timeout(&mut self, local: &mut ShardContext<'_>, id: RequestId) {
         if let Some(get) = self.gets.get(id) {
+            // The local replica probably has the value.
+            if get.is_awaiting_load(local) && !get.fsm.has_reserves() {
+                return local.cx.timers.set(local.cx.now.monotonic + VALUE_TIMEOUT_US, Timer::GetValue(id));
+            }
             self.read_router.on_value_timeout(&get.route, &get.fsm);
         }
         self.update_get(local, id, GetFsm::on_value_timeout);
@@ -527,7 +588,7 @@ impl Coordinator {
         }
         let counts = to_replica_error(reply.header.status).is_none();
         self.read_router.on_reply(local.cx.now.monotonic, &get.route, &get.fsm, from, counts);
-        if !self.reserve_memory(local.cx, id, reply_bytes(&reply)) {
+        if !self.reserve_memory(local, id, from, reply_bytes(&reply)) {
             return self.on_get_failure(local, id, from, ReplicaError::Overloaded);
         }
         let Some(get) = self.gets.get_mut(id) else { return debug_panic!("the get has ended") };
@@ -537,7 +598,8 @@ impl Coordinator {
         {
             key_range.1.push((std::mem::take(rows), counts && get.fsm.is_owner(from)));
         }
-        let (reply, extras) = to_get_reply(reply, &mut get.decoder);
+        let (mut reply, extras) = to_get_reply(reply, &mut get.decoder);
+        get.supply_layers(local, &mut reply);
         let action = get.fsm.on_reply_with(from, reply, to_reply_extras(extras.as_deref()));
         self.on_get(local, id, action);
     }
@@ -557,9 +619,23 @@ impl Coordinator {
 
     /// Counts the `bytes` of a replica's reply to a get against the request memory limit. Returns `false` if
     /// that would exceed the memory limit.
-    fn reserve_memory(&mut self, cx: &StepContext, get: RequestId, bytes: usize) -> bool {
-        let max = cx.limits.in_flight_bytes;
-        self.gets.get_mut(get).is_none_or(|get| get.memory.try_grow(bytes, max))
+    fn reserve_memory(
+        &mut self,
+        local: &ShardContext<'_>,
+        id: RequestId,
+        from: NodeId,
+        bytes: usize,
+    ) -> bool {
+        let Some(get) = self.gets.get_mut(id) else { return true };
+        let max = local.cx.limits.in_flight_bytes;
+        let hashed_key = &get.state.hashed_key;
+        let is_shared = bytes > local.cx.limits.inline_write_bytes()
+            && from == local.cx.local_id()
+            && local.store.cached(hashed_key).is_some_and(|cached| cached.object.collection_bytes() > 0);
+        match is_shared {
+            true => self.collection_permits.try_share(&mut get.memory, &hashed_key.key, bytes, max),
+            false => get.memory.try_grow(bytes, max),
+        }
     }
 
     /// Sends follow-up queries that check whether versions were superseded, or that fetch their values.
@@ -568,11 +644,11 @@ impl Coordinator {
         local: &mut ShardContext<'_>,
         get: RequestId,
         queries: Vec<DotQuery>,
-        is_value_fetch: bool,
+        kind: &QueryKind,
     ) {
         local.cx.stats.version_queries += queries.len() as u64;
         for query in queries {
-            self.send_query(local, PendingQuery { get, query, is_value_fetch });
+            self.send_query(local, PendingQuery { get, query, kind: kind.clone() });
         }
     }
 
@@ -580,18 +656,18 @@ impl Coordinator {
         let Some(get) = self.gets.get(pending.get) else { return debug_panic!("the get has ended") };
         let query_id = local.cx.next_request_id();
         let to = pending.query.node;
-        let dots = pending.query.dots.clone();
-        let needs_values = pending.is_value_fetch;
-        // A check may reveal newer versions, which the earlier excerpts do not describe.
-        let projection = get.projection_for(local.cx, to).filter(|_| !needs_values).cloned();
-        let extras = Some(Box::new(peer::ReadExtras {
-            dots,
-            needs_values,
-            projection,
-            ..peer::ReadExtras::default()
-        }));
+        let mut extras = peer::ReadExtras { dots: pending.query.dots.clone(), ..peer::ReadExtras::default() };
+        match &pending.kind {
+            // A check may reveal newer versions, which the earlier excerpts do not describe.
+            QueryKind::Check => extras.projection = get.projection_for(local.cx, to).cloned(),
+            QueryKind::Values => extras.known = Some(get.fsm.known_versions()),
+            QueryKind::Excerpt(merged) => {
+                extras.projection = get.fsm.projection().cloned();
+                extras.merged = Some(merged.clone());
+            }
+        }
         let omit_above_bytes = if to == local.cx.local_id() { 0 } else { local.cx.limits.large_value_bytes };
-        send_read(local, query_id, get, to, (omit_above_bytes, extras));
+        send_read(local, query_id, get, to, (omit_above_bytes, Some(Box::new(extras))));
         self.queries.insert(query_id, pending);
     }
 
@@ -612,10 +688,13 @@ impl Coordinator {
         {
             return;
         }
-        if !self.reserve_memory(local.cx, pending.get, reply_bytes(&reply)) {
+        if !self.reserve_memory(local, pending.get, from, reply_bytes(&reply)) {
             return self.fail_query(local, &pending, ReplicaError::Overloaded);
         }
-        let (reply, extras) = to_get_reply(reply, &mut ReadReplyDecoder::default());
+        let (mut reply, extras) = to_get_reply(reply, &mut ReadReplyDecoder::default());
+        if let Some(get) = self.gets.get(pending.get) {
+            get.supply_layers(local, &mut reply);
+        }
         self.update_get(local, pending.get, |get| pending.apply_reply(get, reply, extras.as_deref()));
     }
 
@@ -702,17 +781,16 @@ impl Coordinator {
             return;
         }
         for repair in get.fsm.read_repairs() {
-            let mut missing =
-                repair.object.siblings().iter().filter(|(dot, _)| !get.fsm.has_received(repair.node, *dot));
+            let has_received = |dot| get.fsm.has_received(repair.node, dot);
+            let missing = repair.object.siblings().iter().filter(|(dot, _)| !has_received(*dot));
             // The writes to a large collection are large too, and every concurrent get would repeat those in flight.
             let recent_ms = cluster.clock.now_ms(cx.now).saturating_sub(WRITE_IN_FLIGHT_MS);
-            let oldest_ms = missing.clone().map(|(_, sibling)| sibling.timestamp.millis()).min();
+            let oldest_ms = missing.map(|(_, sibling)| sibling.timestamp.millis()).min();
             if repair.object.has_patch() && oldest_ms.is_some_and(|oldest_ms| oldest_ms > recent_ms) {
                 continue;
             }
-            let lacks_base = missing.any(|(_, sibling)| sibling.is_base());
-            let partial = if lacks_base { None } else { repair.object.encode_without_bases() };
-            let stored = Bytes::from(partial.unwrap_or_else(|| repair.object.encode()));
+            let stored = OutgoingObject::without_layers(&repair.object, 0, has_received)
+                .map_or_else(|| Bytes::from(repair.object.encode()), |outgoing| outgoing.bytes());
             if stored.len() as u64 > limits::MAX_STORED_OBJECT_BYTES {
                 // No replica could store or forward the object. A reader still sees all of it and can
                 // overwrite it.
@@ -798,9 +876,7 @@ fn to_reply_extras(extras: Option<&peer::ReadReplyExtras>) -> ReplyExtras {
 
 /// Sends a get's read to a replica that it has not queried yet.
 fn send_first_read(local: &mut ShardContext<'_>, id: RequestId, get: &Entry<PendingGet>, to: NodeId) {
-    let is_remote_owner = to != local.cx.local_id() && get.fsm.is_owner(to);
-    let may_omit = is_remote_owner && get.route.value_source != Some(to);
-    let omit_above_bytes = if may_omit { local.cx.limits.large_value_bytes } else { 0 };
+    let omit_above_bytes = if get.may_omit(local, to) { local.cx.limits.large_value_bytes } else { 0 };
     let extras = get.read_extras(local.cx, to);
     send_read(local, id, get, to, (omit_above_bytes, extras));
 }

@@ -255,7 +255,7 @@ impl PendingPage {
 struct PageEnd(Option<Bytes>);
 
 fn value_bytes(found: &GetResult) -> usize {
-    found.context.len() + found.object.contents().map(|content| content.as_bytes().len()).sum::<usize>()
+    found.context.len() + found.object.size()
 }
 
 fn unavailable(not_met: QuorumNotMet) -> GetError {

@@ -108,8 +108,8 @@ pub struct Coordinator {
     /// versions, by request ID.
     queries: BTreeMap<RequestId, PendingQuery>,
     puts: RequestTable<PendingPut>,
-    /// Whether any put may be waiting for another one to send a base to a replica.
-    has_writes_awaiting_base: bool,
+    /// Whether any put may be waiting for another one to send layers to a replica.
+    has_writes_awaiting_layers: bool,
     put_queues: PutQueues,
     script_locks: ScriptLocks,
     proposals: Proposals,
@@ -131,6 +131,7 @@ pub struct Coordinator {
     /// The peers that requested this node's replication progress, each with the puts that must finish first.
     progress_waiters: Vec<(ReplyTo, BTreeSet<PutId>)>,
     memory: InFlightMemory,
+    collection_permits: memory::CollectionPermits,
 }
 
 impl Coordinator {
@@ -154,11 +155,11 @@ impl Coordinator {
     /// Asserts the invariants that hold between steps.
     ///
     /// # Panics
-    /// Panics if a put waits for a base that nothing sends, or if a shard without requests has state or a deadline
+    /// Panics if a put waits for layers that nothing sends, or if a shard without requests has state or a deadline
     /// timer left over from one.
     pub fn assert_invariants(&self, cx: &StepContext) {
-        if self.has_writes_awaiting_base {
-            self.assert_bases_in_flight();
+        if self.has_writes_awaiting_layers {
+            self.assert_layers_in_flight();
         }
         if self.in_flight() > 0 || !self.watches.is_empty() {
             return;

@@ -13,11 +13,10 @@
 //! value, a read error, a late reply, or a change of the layout or of the local replica's eligibility.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
 use gramme_api::Response;
 use gramme_base::{debug_panic, planted};
-use gramme_object::Object;
+use gramme_object::{Object, ReadObject};
 use gramme_ring::NodeId;
 use gramme_shard::ShardContext;
 use gramme_step::{ClientRequestId, Effect, LoadFailed, RequestId};
@@ -45,7 +44,7 @@ enum Confirmation {
 /// The durable state of a key, with the digest that its Merkle leaf had at the same instant.
 #[derive(Debug)]
 struct Snapshot {
-    object: Arc<Object>,
+    object: ReadObject,
     leaf_digest: u128,
 }
 
@@ -163,12 +162,16 @@ impl Coordinator {
         let cached = result.ok().and_then(|()| store.cached(hashed_key)).filter(|cached| {
             (!cached.is_staged(cx) || planted!(ConfirmStaged))
                 && !cached.object.is_restorable(&hashed_key.key)
-                && local_get.memory.try_grow(cached.stored.len(), cx.limits.in_flight_bytes)
         });
         let Some((cached, leaf_digest)) = cached.zip(store.eligible_leaf_digest(hashed_key.hash)) else {
             return self.convert_local_get(local, id);
         };
-        local_get.snapshot = Some(Snapshot { object: Arc::clone(&cached.object), leaf_digest });
+        // A read of a few members must not hold the whole collection while it waits.
+        let object = Object::clone(&cached.object).project(local_get.get.projection.as_ref());
+        if !local_get.memory.try_grow(object.size(), cx.limits.in_flight_bytes) {
+            return self.convert_local_get(local, id);
+        }
+        local_get.snapshot = Some(Snapshot { object, leaf_digest });
         if !matches!(local_get.confirmation, Confirmation::Awaited(_)) {
             self.finish_local_get(local, id);
         }
@@ -227,7 +230,7 @@ impl Coordinator {
             }
         };
         self.read_router.on_local_get_served();
-        let object = Arc::unwrap_or_clone(snapshot.object).project(get.projection.as_ref());
+        let object = snapshot.object;
         local.cx.stats.record_siblings(object.sibling_count());
         let found = local.get_result(&get.hashed_key.key, object, get.allow_mult, owners);
         local.cx.stats.gets_served_locally += 1;

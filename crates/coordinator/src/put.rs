@@ -19,19 +19,18 @@
 //! because even its local storage location may have changed.
 
 mod apply;
-mod bases;
 mod combine;
+mod layers;
 mod response;
 mod script;
 
 use std::sync::Arc;
 
-use bytes::Bytes;
 use gramme_api::{BucketDurability, BucketProperties, ClientPut, HashedKey, Response};
 use gramme_base::{Codec, debug_panic, planted};
 use gramme_cluster::{ClusterState, PartitionMap, QuorumSpec};
 use gramme_object::{
-    CrdtOutcome, Freshness, Mutation, MutationError, MutationResult, Object, Replies, limits,
+    CrdtOutcome, Freshness, Mutation, MutationError, MutationResult, Object, OutgoingObject, Replies, limits,
 };
 use gramme_quorum::{
     Ack, ActorEpoch, GetError, GetOptions, PutAction, PutError, PutFsm, PutOptions, PutRequirements, Quorum,
@@ -40,8 +39,8 @@ use gramme_quorum::{
 use gramme_ring::{NodeId, PartitionId};
 use gramme_shard::{Ineligible, ShardContext, request_header, to_replica_error};
 use gramme_step::{
-    CachedObject, ClientRequestId, DurabilityLevel, Instant, LoadFailed, MissedWrite, ReplyTo, RequestId,
-    ShardEvent, SpaceUse, StepContext, Timer, WriteOptions, WriteWaiter, done_status,
+    ClientRequestId, DurabilityLevel, Instant, LoadFailed, MissedWrite, ReplyTo, RequestId, ShardEvent,
+    SpaceUse, StepContext, Timer, WriteOptions, WriteWaiter, done_status,
 };
 use gramme_vclock::{Context, Dot};
 use gramme_wire::PeerMessage;
@@ -50,11 +49,11 @@ use gramme_wire::peer::{
 };
 
 pub(crate) use self::apply::CurrentValue;
-use self::apply::{Applied, apply_mutation, can_read_completely, is_amplified};
-use self::bases::BaseTransfer;
+use self::apply::{Applied, apply_mutation, can_read_completely, lacks_memory};
 pub(crate) use self::combine::PutQueues;
+use self::layers::Resend;
 use self::response::{build_result, send_outcome, should_shorten_context};
-pub(crate) use self::script::ScriptLocks;
+pub(crate) use self::script::{Execution, ScriptLocks, execute};
 use crate::dedup::{DedupResult, DedupWindow, PutId, PutRequester};
 use crate::fallback::{assign_fallback, assign_fallbacks_for_unreachable, max_fallbacks};
 use crate::forward::not_coordinator;
@@ -69,8 +68,6 @@ use crate::{Coordinator, failed_at};
 const DEDUP_GRACE_US: u64 = 5_000_000;
 /// How long a put waits past its quorum to return a shorter causal context, in microseconds.
 const SHORT_CONTEXT_TIMEOUT_US: u64 = 100_000;
-/// How long an awaited disk sync may lag before new puts are rejected, in microseconds.
-const MAX_DISK_LAG_US: u64 = 1_000_000;
 /// How long a put waits for a read from every owner before it continues without it, in milliseconds.
 const COMPLETE_READ_TIMEOUT_MS: u32 = 500;
 /// How long no put waits for such a read after one has failed, in microseconds. A congested link degrades no owner.
@@ -117,7 +114,6 @@ struct PutParams {
 
 /// The stage of a put. Each variant has the put's data, and its progress within the stage.
 #[derive(Debug)]
-#[expect(clippy::large_enum_variant, reason = "every put passes through the large variant")]
 enum Stage {
     /// Nothing has been written, so the put can fail without effect, or start again on any owner.
     Preparing(Draft, Awaiting),
@@ -237,11 +233,9 @@ struct PreparedWrite {
     dot: Dot,
     /// The causal context that the writer supplied with the put.
     writer_context: Context,
-    object: Bytes,
-    /// Whether `object` has a patch, and leaves out its bases.
-    is_partial: bool,
-    /// The replicas that have rejected `object` because they lack a base.
-    missing_base: Vec<(NodeId, BaseTransfer)>,
+    object: OutgoingObject,
+    /// The state of the write at each replica that could not complete `object`.
+    resends: Vec<Resend>,
     /// The key's state on this node after the put was applied.
     state: Arc<Object>,
     /// Whether the local write has reached the requested durability.
@@ -358,27 +352,36 @@ impl Coordinator {
         if self.script_locks.wait_if_locked(&hashed_key.key, id) {
             return;
         }
-        if self.memory.is_full(local.cx.limits.in_flight_bytes / 8)
-            && is_amplified(local, hashed_key, &draft.mutation)
-        {
+        if lacks_memory(local, &self.memory, hashed_key, &draft.mutation) {
             return self.end_put(local, id, Exit::Failed(PutError::Overloaded));
         }
         let exit = match apply_mutation(local, hashed_key, params, draft, scripts.take()) {
             Ok(Applied::Changed(result, replies)) => {
+                let is_paced = !draft.current.as_ref().is_some_and(CurrentValue::has_small_writes);
                 let bytes = store_and_replicate(local, put, result, replies);
                 // A touch arrives without a value, but now holds the value in memory.
                 put.memory = self.memory.acquire(bytes);
-                self.put_queues.record_write(put.put_id, bytes);
+                if is_paced {
+                    self.put_queues.record_write(put.put_id, bytes);
+                }
                 return self.on_put_action(local, id, PutAction::Wait);
             }
             Ok(Applied::NeedsCompleteRead) => {
                 *awaiting = Awaiting::CompleteRead;
                 return self.read_completely(local, id);
             }
-            Ok(Applied::NeedsInterpreter { write, had_versions }) => {
+            Ok(Applied::Deferred { write, had_versions }) => {
                 *awaiting = Awaiting::Scripts { had_versions };
                 let mutation = draft.mutation.clone();
-                match self.script_locks.run_scripts(local, id, hashed_key, mutation, deadline, *write) {
+                match self.script_locks.run_scripts(
+                    local,
+                    &self.memory,
+                    id,
+                    hashed_key,
+                    mutation,
+                    deadline,
+                    *write,
+                ) {
                     Ok(()) => return,
                     Err(error) => Exit::Failed(error),
                 }
@@ -596,7 +599,7 @@ impl Coordinator {
         }
         // If the disk is more than a second behind, reject the put now with `Overloaded`, so that another
         // owner or a retry can serve it.
-        if cx.commit_lag_us() >= MAX_DISK_LAG_US || store.is_full(cx, Priority::Foreground) {
+        if cx.is_disk_lagging() || store.is_full(cx, Priority::Foreground) {
             return Err(PutError::Overloaded);
         }
         let properties = cluster.properties(&put.key);
@@ -729,10 +732,12 @@ impl Coordinator {
         mut reply: WriteReply,
     ) {
         let id = if planted!(OldReply) { self.other_put(id, from) } else { id };
-        if reply.header.status == ReplicaStatus::MissingBase && self.supply_base(local, id, from) {
+        if reply.header.status == ReplicaStatus::MissingLayers
+            && self.supply_layers(local, id, from, &reply.missing_layers)
+        {
             return;
         }
-        self.resend_after_base(local, id, from);
+        self.resend_waiting_writes(local, id, |replica| replica == from);
         // A reply to a finished put can be ignored: the next heartbeat carries the same information.
         let Some(put) = self.puts.get_mut(id) else { return };
         let partition = put.hashed_key.partition;
@@ -808,7 +813,7 @@ impl Coordinator {
         node: NodeId,
         failure: ReplicaError,
     ) {
-        self.resend_after_base(local, id, node);
+        self.resend_waiting_writes(local, id, |replica| replica == node);
         if let Some(put) = self.puts.get_mut(id)
             && let Some(write) = put.write()
         {
@@ -881,7 +886,7 @@ impl Coordinator {
             };
             self.complete(local.cx, put_id, outcome);
         }
-        self.resend_after_deadline(local, id);
+        self.resend_waiting_writes(local, id, |_| true);
         let Some(put) = self.puts.get_mut(id) else { return debug_panic!("the put has ended") };
         let action = put.fsm.on_deadline();
         self.on_put_action(local, id, action);
@@ -1004,7 +1009,7 @@ impl Coordinator {
             return debug_panic!("the put has not been written");
         };
         // The put that this one was waiting for has finished or restarted too.
-        write.missing_base.clear();
+        write.resends.clear();
         // If the quorum was reached, only the local write was pending. Do not wait for it either if this node
         // is no longer a participant.
         write.is_stored = !(needs_quorum && put.state.fsm.is_pending(local.cx.local_id()));
@@ -1091,21 +1096,23 @@ fn store_and_replicate(
     let ShardContext { cx, cluster, store } = local;
     let partition = put.hashed_key.partition;
     let state = Arc::new(result.state);
-    let stored = Bytes::from(state.encode());
-    let is_patch = state.siblings().iter().any(|(dot, sibling)| *dot == result.dot && sibling.is_patch());
-    let partial = is_patch.then(|| state.encode_without_bases()).flatten();
-    let sent = partial
-        .or_else(|| result.delta.map(|delta| delta.encode()))
-        .map_or_else(|| stored.clone(), Bytes::from);
+    let partial = match result.delta {
+        Some(delta) => Some(OutgoingObject::whole(delta.encode().into())),
+        None => {
+            OutgoingObject::without_layers(&state, cx.limits.small_layer_bytes(), |dot| dot != result.dot)
+        }
+    };
+    let is_whole = partial.is_none();
+    let sent = partial.unwrap_or_else(|| OutgoingObject::whole(state.encode().into()));
+    let encoded = is_whole.then(|| sent.bytes());
     let id = put.id();
     let dot = result.dot;
-    let bytes = sent.len();
+    let bytes = sent.size();
     let write = PreparedWrite {
         dot,
         writer_context: result.context,
         object: sent,
-        is_partial: is_patch,
-        missing_base: Vec::new(),
+        resends: Vec::new(),
         state: Arc::clone(&state),
         replies,
         is_stored: false,
@@ -1122,8 +1129,7 @@ fn store_and_replicate(
         WriteWaiter::Peer { reply_to: ReplyTo { node: local_id, id }, partition, position, dot: Some(dot) };
     let write_options =
         WriteOptions { writer, level: put.params.durability.own, priority: Priority::Foreground };
-    let new = CachedObject { object: state, stored, digest: None, staged: None };
-    store.stage_put(cx, &put.hashed_key, new, write_options);
+    store.stage_put(cx, &put.hashed_key, state, encoded, write_options);
     bytes
 }
 
@@ -1137,7 +1143,7 @@ fn send_write(cx: &mut StepContext, cluster: &ClusterState, put: &Entry<PendingP
     let header = request_header(cluster, put.hashed_key.partition);
     let position = put.fsm.position_of(to).unwrap_or_default();
     let key = put.hashed_key.key.clone();
-    let object = prepared.object_for(to);
+    let object = prepared.encode_for(to);
     let write = Write { header, key, position, durability, dot: prepared.dot, object };
     cx.send(to, put.id(), ttl, PeerMessage::Write(write));
 }

@@ -276,5 +276,5 @@ pub(crate) fn rows_bytes(range_rows: &RangeRows) -> usize {
 
 /// Returns the total size of the values in `result`, in bytes.
 pub(crate) fn bytes(result: &GetResult) -> usize {
-    result.object.contents().map(|content| content.as_bytes().len()).sum()
+    result.object.size()
 }

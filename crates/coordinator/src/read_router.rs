@@ -128,7 +128,8 @@ impl Hedge {
 /// The choices that a [`ReadRouter`] has made for one get.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct ReadRoute {
-    /// The owner that must send its values regardless of their size, or `None` if no owner is suitable.
+    /// The owner that must send its values regardless of their size, unless the local replica has the key's layers.
+    /// `None` if no owner is suitable.
     pub(crate) value_source: Option<NodeId>,
     pub(crate) hedge: Hedge,
 }

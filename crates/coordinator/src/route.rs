@@ -189,16 +189,17 @@ pub(crate) fn is_proposer(local: &ShardContext<'_>, partition: PartitionId) -> b
             == Choice::Local
 }
 
-/// Returns the number of owners that are preferred to the node `local_id` as the coordinator of a key.
-pub(crate) fn preferred_owners(cluster: &ClusterState, local_id: NodeId, hashed_key: &HashedKey) -> usize {
+/// Returns `true` if `other` is an owner that is preferred to the node `local_id` as the coordinator of a key.
+pub(crate) fn is_preferred_owner(
+    cluster: &ClusterState,
+    local_id: NodeId,
+    other: NodeId,
+    hashed_key: &HashedKey,
+) -> bool {
     let HashedKey { partition, ref key, .. } = *hashed_key;
     let ranking = Ranking::of_group(cluster, local_id, partition, RoutingGroup::of(key, partition));
-    let own = cluster.map.layout().is_any_owner(partition, local_id).then(|| ranking.preference(local_id));
-    cluster
-        .map
-        .all_owners(partition)
-        .filter(|owner| own.as_ref().is_none_or(|own| ranking.preference(*owner) < *own))
-        .count()
+    let is_owner = |node| cluster.map.layout().is_any_owner(partition, node);
+    is_owner(other) && (!is_owner(local_id) || ranking.preference(other) < ranking.preference(local_id))
 }
 
 /// Returns the fraction of the keys that each node coordinates, as the node `local_id` sees it.

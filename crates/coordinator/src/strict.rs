@@ -441,6 +441,7 @@ impl Coordinator {
                 let deadline = proposal.deadline();
                 let started = self.script_locks.run_scripts(
                     local,
+                    &self.memory,
                     id,
                     &proposal.hashed_key,
                     mutation,

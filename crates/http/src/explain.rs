@@ -82,6 +82,7 @@ fn versions(object: &Object) -> Vec<VersionInfo> {
         deleted: sibling.is_tombstone(),
         expires_ms: sibling.expires_at_ms,
         bytes: sibling.content.as_ref().map(|content| content.body().len()),
+        patch: sibling.is_patch(),
         rank: object.rank().map(|rank| rank.to_string()),
         token: object.token().map(|token| token.to_string()),
     });

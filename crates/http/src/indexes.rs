@@ -195,9 +195,14 @@ pub(crate) async fn query(handle: &Handle, path: &IndexPath, parts: &Parts) -> R
     let query = parse_query(index_name(path)?, &parts.uri)?;
     let read = || async {
         let page = requests::index_page(handle, query.clone()).await?;
-        let items = page.items.iter().map(render_item).collect();
-        let next = page.next.as_deref().map(encode_cursor);
-        Ok::<_, HttpError>(admin::json_line(&QueryResponse { items, next }).into_boxed_str().into_string())
+        let bytes: usize =
+            page.items.iter().flat_map(|item| &item.value).map(|found| found.object.collection_bytes()).sum();
+        let render = move || {
+            let items = page.items.iter().map(render_item).collect();
+            let next = page.next.as_deref().map(encode_cursor);
+            admin::json_line(&QueryResponse { items, next }).into_boxed_str().into_string()
+        };
+        Ok::<_, HttpError>(memory::offload(handle, bytes, render).await)
     };
     let (body, permit) = memory::read_reserved(handle, read, String::len).await?;
     Ok(memory::attach(listing::json_response(body.into()), permit).await)

@@ -9,6 +9,7 @@
 use axum_core::body::Body;
 use axum_core::response::Response;
 use bytes::Bytes;
+use gramme_connections::offload::is_large;
 use gramme_connections::reservation::{MemoryTimeout, Reservation};
 use gramme_runtime::driver::Handle;
 use gramme_runtime::metrics::Rejection;
@@ -67,6 +68,21 @@ where
         if let Err(timeout) = reservation.resize(bytes).await {
             return Err(HttpError::busy(timeout.to_string()));
         }
+    }
+}
+
+/// Runs `work` on `bytes` of collections that have no reservation. Large work runs on another thread, unless there is no
+/// memory in which they can wait for it.
+pub(crate) async fn offload<T: Send + 'static>(
+    handle: &Handle,
+    bytes: usize,
+    work: impl FnOnce() -> T + Send + 'static,
+) -> T {
+    let mut reservation = reservation(handle);
+    if is_large(bytes) && reservation.try_resize(bytes) {
+        Box::pin(handle.shared.offload.spawn(work)).await
+    } else {
+        work()
     }
 }
 

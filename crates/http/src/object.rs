@@ -93,7 +93,22 @@ pub(crate) async fn get(
     };
     let (found, permit) =
         memory::read_reserved(handle, read, |found: &GetResult| size(&found.object)).await?;
-    let visible = match &params.vtag {
+    let format = SiblingFormat::from_headers(&parts.headers, params.vtag);
+    let bytes = found.object.collection_bytes();
+    let response =
+        handle.shared.offload.run(bytes, move || read_response(&found, &precondition, &format)).await?;
+    match parts.method == Method::HEAD || response.status() == StatusCode::NOT_MODIFIED {
+        true => Ok(response),
+        false => Ok(memory::attach(response, permit).await),
+    }
+}
+
+fn read_response(
+    found: &GetResult,
+    precondition: &Precondition,
+    format: &SiblingFormat,
+) -> Result<Response, HttpError> {
+    let visible = match &format.vtag {
         Some(vtag) => {
             let wanted = render::find_version(&found.object, vtag).map(|sibling| sibling.dot);
             &found.object.filter_versions(|dot| Some(*dot) == wanted)
@@ -103,20 +118,12 @@ pub(crate) async fn get(
     precondition
         .check_read(visible)
         .map_err(|failed| render::with_token(RequestError::Precondition(failed).into(), visible))?;
-    let tag = (precondition != Precondition::default()).then(|| object_etag(visible));
+    let tag = (*precondition != Precondition::default()).then(|| object_etag(visible));
     if let Some(tag) = tag.filter(|tag| precondition.is_not_modified(visible, tag)) {
         return Ok(with_etag(empty(StatusCode::NOT_MODIFIED), &tag));
     }
-    let response = render::object(
-        &found.object,
-        &found.context,
-        &SiblingFormat::from_headers(&parts.headers, params.vtag),
-    )
-    .map_err(|error| render::with_token(error, &found.object))?;
-    match parts.method == Method::HEAD {
-        true => Ok(response),
-        false => Ok(memory::attach(response, permit).await),
-    }
+    render::object(&found.object, &found.context, format)
+        .map_err(|error| render::with_token(error, &found.object))
 }
 
 pub(crate) async fn put(
@@ -141,7 +148,11 @@ async fn write_response(
 ) -> Result<Response, HttpError> {
     let visible = match &result.object {
         Some(object) => {
-            let rendered = render::object(object, &result.context, format)?;
+            let copy = object.clone();
+            let context = result.context.clone();
+            let format = format.clone();
+            let work = move || render::object(&copy, &context, &format);
+            let rendered = memory::offload(handle, object.collection_bytes(), work).await?;
             Some(memory::track_response(handle, rendered, size(object)).await.ok())
         }
         None => None,
@@ -155,8 +166,7 @@ async fn write_response(
 /// Estimates the memory needed for a response that contains `object`, in bytes.
 fn size(object: &VisibleObject) -> usize {
     // In JSON, one byte of a hash or a set may become six.
-    let size = |content: &Content| content.as_bytes().len() * if content.is_crdt() { 6 } else { 1 };
-    object.contents().map(size).sum()
+    object.size() * if object.collection_bytes() > 0 { 6 } else { 1 }
 }
 
 /// Handles an HTTP `POST` to a bucket by writing the value under a generated key that starts with the

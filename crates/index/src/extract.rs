@@ -56,24 +56,24 @@ enum Values<'a> {
 
 impl Values<'_> {
     fn strings(&self) -> Vec<Content> {
-        let string = |content: &Content| match content.view() {
+        let string = |view: ValueView| match view {
             ValueView::String(string) => Some(string),
             _ => None,
         };
         match self {
             Self::Stored(object) => object.stored_strings(),
-            Self::Visible(visible) => visible.contents().filter_map(string).collect(),
+            Self::Visible(visible) => visible.views().filter_map(string).collect(),
         }
     }
 
     fn hash_field(&self, field: &Field) -> Vec<Bytes> {
-        let value = |content: &Content| match content.view() {
+        let value = |view: ValueView| match view {
             ValueView::Hash(hash) => hash.get(field.name.as_bytes()),
             _ => None,
         };
         match self {
             Self::Stored(object) => object.stored_field(field.name.as_bytes()),
-            Self::Visible(visible) => visible.contents().filter_map(value).collect(),
+            Self::Visible(visible) => visible.views().filter_map(value).collect(),
         }
     }
 
@@ -247,7 +247,7 @@ impl Index {
     #[must_use]
     pub fn projection(&self) -> Projection {
         let names = self.definition.fields.iter().map(|field| Bytes::from(field.name.clone())).collect();
-        Projection { names, needs_length: false }
+        Projection { names, ..Projection::default() }
     }
 
     /// Returns the term and the key of one of this index's rows, or `None` if the row is malformed.

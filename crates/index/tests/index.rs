@@ -313,8 +313,8 @@ fn run(object: &Object, at: usize, now: u64, has_patches: bool, command: Command
         max_string_bytes: 1_000,
         patches: has_patches.then_some(PatchPolicy {
             min_base_bytes: 0,
-            max_total_bytes: 1_000,
-            position: 1,
+            absorb_percent: 25,
+            ..PatchPolicy::DEFAULT
         }),
     };
     match object.apply_commands(&Mutation::new(WriteOp::Commands(vec![command])), context) {

@@ -7,7 +7,7 @@
 //!                 16 = strict, u64 timestamp, u64 write ID, with flag 2: u64 expiry in Unix milliseconds,
 //!                 with flag 4: a context, with flag 16: u64 round and a token (u64 round, u64 actor, u64 counter),
 //!                 u32 length, content)*
-//! if partial: u32 withheld | (u64 actor, u64 counter)*
+//! if partial: u32 withheld | (u64 actor, u64 counter, u32 length)*
 //! u32 CRC-32 of all preceding bytes
 //! ```
 //!
@@ -19,6 +19,7 @@ use bytes::{Buf, BufMut, Bytes, TryGetError};
 use gramme_vclock::{Actor, Context, Dot, VersionSet};
 
 use crate::crdt::layout::EncodedState;
+use crate::transfer::WithheldLayer;
 use crate::{Ballot, Content, ContentError, Object, Rank, Sibling, StrictVersion, Timestamp};
 
 /// The version of the object encoding. No other version exists yet.
@@ -89,27 +90,22 @@ impl Object {
         self.encode_withholding(&[])
     }
 
+    /// Returns the size of the result of [`Self::encode`] in bytes, without reading the values.
+    #[must_use]
+    pub fn encoded_len(&self) -> usize {
+        let siblings =
+            self.versions().values().map(|sibling| header_len(sibling) + encoded_content(sibling).len());
+        2 + self.context().encoded_len() + 4 + siblings.sum::<usize>() + 4
+    }
+
     /// Encodes the object, and lists the versions that were removed from it for transmission.
-    pub(crate) fn encode_withholding(&self, withheld: &[Dot]) -> Vec<u8> {
-        let values: usize = self.siblings().iter().map(|(_, sibling)| encoded_content(sibling).len()).sum();
-        let siblings = self.siblings().len();
-        let expiring = self.siblings().iter().filter(|(_, sibling)| sibling.expires_at_ms.is_some()).count();
-        let pasts = self.siblings().iter().filter_map(|(_, sibling)| sibling.origin.as_ref());
-        let pasts: usize = pasts.map(|past| 8 + 16 * past.len()).sum();
-        let mut out = Vec::with_capacity(
-            18 + 16 * self.context().len()
-                + siblings * SIBLING_HEADER_BYTES
-                + expiring * 8
-                + pasts
-                + values
-                + 20 * withheld.len()
-                + self.rank().map_or(0, |_| 32),
-        );
+    pub(crate) fn encode_withholding(&self, withheld: &[WithheldLayer]) -> Vec<u8> {
+        let mut out = Vec::with_capacity(self.encoded_len() + 24 * withheld.len());
         out.put_u8(FORMAT_VERSION);
         out.put_u8(if withheld.is_empty() { 0 } else { FLAG_PARTIAL });
         self.context().encode(&mut out);
         // The casts cannot truncate: the sibling count and content size (`MAX_VALUE_BYTES`) are limited.
-        out.put_u32_le(siblings as u32);
+        out.put_u32_le(self.siblings().len() as u32);
         for (dot, sibling) in self.siblings() {
             let content = encoded_content(sibling);
             out.put_u64_le(dot.actor.0);
@@ -139,8 +135,10 @@ impl Object {
         }
         if !withheld.is_empty() {
             out.put_u32_le(withheld.len() as u32);
-            for part in withheld.iter().flat_map(|dot| [dot.actor.0, dot.counter]) {
-                out.put_u64_le(part);
+            for layer in withheld {
+                out.put_u64_le(layer.dot.actor.0);
+                out.put_u64_le(layer.dot.counter);
+                out.put_u32_le(layer.bytes);
             }
         }
         let checksum = crc32fast::hash(&out);
@@ -168,11 +166,7 @@ impl Object {
         let mut live = self.siblings().to_vec();
         let mut end = 2 + self.context().encoded_len() + 4;
         for (_, sibling) in &mut live {
-            let start = end
-                + SIBLING_HEADER_BYTES
-                + sibling.expires_at_ms.map_or(0, |_| 8)
-                + sibling.origin.as_deref().map_or(0, Context::encoded_len)
-                + sibling.strict.as_ref().map_or(0, |_| 32);
+            let start = end + header_len(sibling);
             end = start + encoded_content(sibling).len();
             if let Some(content) = sibling.content.as_mut().filter(|_| end <= encoded.len()) {
                 content.share(encoded.slice(start..end));
@@ -181,8 +175,8 @@ impl Object {
         Self::from_versions(VersionSet::from_parts(self.context().clone(), live))
     }
 
-    /// Decodes an object that may lack its bases, and returns it with their dots.
-    pub(crate) fn decode_withholding(bytes: &Bytes) -> Result<(Self, Vec<Dot>), DecodeError> {
+    /// Decodes an object that may lack some of its layers, and returns it with their dots and sizes.
+    pub(crate) fn decode_withholding(bytes: &Bytes) -> Result<(Self, Vec<WithheldLayer>), DecodeError> {
         let (body, checksum) = bytes.split_last_chunk::<4>().ok_or(DecodeError::Malformed)?;
         if crc32fast::hash(body) != u32::from_le_bytes(*checksum) {
             return Err(DecodeError::Checksum);
@@ -212,16 +206,24 @@ impl Object {
         }
         let mut withheld = Vec::new();
         for _ in 0..if flags == FLAG_PARTIAL { rest.try_get_u32_le()? } else { 0 } {
-            withheld.push(Dot::new(Actor(rest.try_get_u64_le()?), rest.try_get_u64_le()?));
+            let dot = Dot::new(Actor(rest.try_get_u64_le()?), rest.try_get_u64_le()?);
+            withheld.push(WithheldLayer { dot, bytes: rest.try_get_u32_le()? });
         }
         if !rest.is_empty()
             || (flags == FLAG_PARTIAL) == withheld.is_empty()
-            || !withheld.iter().all(|dot| context.covers(*dot))
+            || !withheld.iter().all(|layer| context.covers(layer.dot))
         {
             return Err(DecodeError::Malformed);
         }
         Ok((Self::from_versions(VersionSet::from_parts(context, live)), withheld))
     }
+}
+
+fn header_len(sibling: &Sibling) -> usize {
+    SIBLING_HEADER_BYTES
+        + sibling.expires_at_ms.map_or(0, |_| 8)
+        + sibling.origin.as_deref().map_or(0, Context::encoded_len)
+        + sibling.strict.as_ref().map_or(0, |_| 32)
 }
 
 fn encoded_content(sibling: &Sibling) -> &[u8] {

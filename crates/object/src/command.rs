@@ -387,7 +387,7 @@ impl Value {
         for command in Command::replace(self, expires.map_or(Expiry::Never, Expiry::At)) {
             executor.run(&command).ok()?;
         }
-        executor.into_version(None).0
+        executor.into_version(None).content
     }
 }
 

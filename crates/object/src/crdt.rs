@@ -2,7 +2,9 @@
 
 pub(crate) mod apply;
 pub(crate) mod element;
+pub(crate) mod excerpt;
 pub(crate) mod executor;
+pub(crate) mod layers;
 pub(crate) mod layout;
 pub(crate) mod patch;
 pub(crate) mod read;

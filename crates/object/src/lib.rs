@@ -25,18 +25,21 @@ mod score;
 mod script;
 mod sibling;
 mod sorted_set;
+mod stored;
 mod stored_values;
 mod strict;
 mod timestamp;
+mod transfer;
 mod visible;
 
 pub use bit_field::{BitField, BitOperation, Overflow};
 pub use bucket_type::{BucketType, REDIS_DATABASES};
 pub use codec::{DecodeError, FORMAT_VERSION};
-pub use collection::{Collection, Value, ValueView};
+pub use collection::{Collection, Page, Value, ValueView};
 pub use command::{Command, CommandError, Replies, Reply, parse_integer};
 pub use crdt::apply::{CommandContext, CommandOutcome, CrdtOutcome, CrdtVersion, CrdtWrite, Freshness};
-pub use crdt::patch::{Excerpt, PatchPolicy, Projection};
+pub use crdt::excerpt::{Excerpt, Projection, Selector};
+pub use crdt::patch::PatchPolicy;
 pub use expiry::Expiry;
 pub use float::Float;
 pub use hyperloglog::HyperLogLog;
@@ -46,15 +49,17 @@ pub use mutation::{
     WriteOp,
 };
 pub use object::{Object, clock_bytes};
-pub use partial::{IncomingObject, ObjectWithoutBases, PartialObject, WholeObject};
+pub use partial::PartialObject;
 pub use precondition::{ETag, Precondition, PreconditionFailed, object_etag, page_etag, version_etag};
 pub use reply::ReplyObject;
 pub use score::{Score, ScoreCondition};
 pub use script::{Program, RequiredVersion, Script, ScriptClient};
 pub use sibling::{Content, ContentError, Sibling, write_id};
 pub use sorted_set::{MemberRange, NameBound, ScoreBound, SortedSet};
+pub use stored::{StoredLayer, StoredObject};
 pub use strict::{Ballot, Rank, StrictVersion};
 pub use timestamp::Timestamp;
+pub use transfer::{IncomingObject, ObjectWithoutLayers, OutgoingObject, WholeObject};
 pub use visible::{EncodedView, ExcerptObject, ReadObject, VisibleObject, VisibleSibling};
 
 // Re-exported because their types appear in public signatures.

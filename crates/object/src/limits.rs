@@ -15,7 +15,7 @@ pub const MAX_COLLECTION_BYTES: usize = 16 << 20;
 pub const MAX_OBJECT_BYTES: u64 = 32 << 20;
 /// The maximum size of a stored object after merges, in bytes. An object must fit in one message, and
 /// three owners can each write a full collection concurrently.
-pub const MAX_STORED_OBJECT_BYTES: u64 = 3 * MAX_COLLECTION_BYTES as u64 + (1 << 20);
+pub const MAX_STORED_OBJECT_BYTES: u64 = 3 * max_layer_bytes(MAX_COLLECTION_BYTES) as u64 + (1 << 20);
 /// The maximum total size of a value's headers, in bytes.
 pub const MAX_HEADER_BYTES: usize = 16 << 10;
 /// The latest allowed expiry time, in Unix milliseconds (the end of the year 9999).
@@ -29,3 +29,9 @@ pub const MAX_PAGE_KEYS: u32 = 1_000;
 /// The key count and size in bytes above which the cluster status reports a key group as large. No write is
 /// rejected.
 pub const LARGE_GROUP_THRESHOLD: (u64, u64) = (100_000, 1 << 30);
+
+/// Returns the maximum total size of the layers of a collection whose limit is `collection_bytes`.
+#[must_use]
+pub const fn max_layer_bytes(collection_bytes: usize) -> usize {
+    collection_bytes + collection_bytes / 4
+}

@@ -11,7 +11,7 @@ use crate::{Content, Sibling, Timestamp};
 /// The stored state of a key: its siblings and their causal context.
 ///
 /// It is always complete, and is the only form that can be stored or used for repair. The other forms are
-/// [`PartialObject`](crate::PartialObject), [`ObjectWithoutBases`](crate::ObjectWithoutBases),
+/// [`PartialObject`](crate::PartialObject), [`ObjectWithoutLayers`](crate::ObjectWithoutLayers),
 /// [`ExcerptObject`](crate::ExcerptObject) and [`VisibleObject`](crate::VisibleObject).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Object {

@@ -1,6 +1,6 @@
-//! Objects that lack values or versions, because their sender has left out what the recipient probably has.
+//! Replies to reads that lack values, because their sender has left out what the reader probably has.
 //!
-//! These types expose neither their siblings nor their bytes. Only `complete` turns them into an [`Object`].
+//! A [`PartialObject`] exposes neither its siblings nor its bytes. Only `complete` turns it into an [`Object`].
 
 use std::sync::Arc;
 
@@ -8,7 +8,8 @@ use bytes::Bytes;
 use gramme_base::planted;
 use gramme_vclock::{Context, Dot};
 
-use crate::{Content, DecodeError, Excerpt, Object, ReadObject, ReplyObject, Sibling, Timestamp};
+use crate::crdt::layout::is_collection;
+use crate::{Content, Excerpt, Object, ReadObject, ReplyObject, Sibling};
 
 /// The versions in one or several replies to a read, whose large values may be missing. Cloning is cheap.
 ///
@@ -41,7 +42,7 @@ use crate::{Content, DecodeError, Excerpt, Object, ReadObject, ReplyObject, Sibl
 /// ```
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PartialObject {
-    /// The versions. An empty placeholder, which loses any merge, takes the place of an omitted value.
+    /// The versions. A placeholder, which loses any merge, takes the place of an omitted value.
     object: Arc<Object>,
     missing: Vec<Dot>,
 }
@@ -68,11 +69,21 @@ impl Object {
         let mut object = self.clone();
         let mut missing = Vec::new();
         for (dot, sibling) in omitted {
-            let placeholder = Sibling { content: Some(Content::from_body(b"")), ..sibling.clone() };
+            let placeholder =
+                Sibling { content: sibling.content.as_ref().map(placeholder_for), ..sibling.clone() };
             object.versions_mut().replace(*dot, placeholder);
             missing.push(*dot);
         }
         Some(PartialObject::new(Arc::new(object), missing))
+    }
+}
+
+/// Returns the placeholder for an omitted value. Any plain value loses a merge with a CRDT state, so the placeholder for a
+/// layer can hold its size.
+fn placeholder_for(content: &Content) -> Content {
+    match is_collection(content) {
+        true => Content::from_body(&(content.as_bytes().len() as u32).to_le_bytes()),
+        false => Content::from_body(b""),
     }
 }
 
@@ -131,6 +142,42 @@ impl PartialObject {
         self.missing.retain(|dot| object.versions().is_live(*dot));
     }
 
+    /// Takes the missing layers of a collection from `local`, if that holds the same versions.
+    pub fn supply_layers(&mut self, local: &Object) {
+        for (dot, sibling) in local.siblings() {
+            if self.missing.contains(dot) && sibling.content.as_ref().is_some_and(Content::is_crdt) {
+                Arc::make_mut(&mut self.object).versions_mut().replace(*dot, sibling.clone());
+                self.missing.retain(|other| other != dot);
+            }
+        }
+    }
+
+    /// Returns the total size of the layers whose dots match `predicate`, in bytes, whether or not they are missing.
+    pub fn layer_bytes(&self, predicate: impl Fn(Dot) -> bool) -> usize {
+        let size = |(dot, sibling): &(Dot, Sibling)| {
+            let content = sibling.content.as_ref().filter(|_| predicate(*dot))?;
+            match self.missing.contains(dot) {
+                true => Some(u32::from_le_bytes(*content.as_body().first_chunk::<4>()?) as usize),
+                false => Some(content.as_bytes().len()),
+            }
+        };
+        self.object.siblings().iter().filter_map(size).sum()
+    }
+
+    /// Encodes the versions as an [`IncomingObject`](crate::IncomingObject) for the replica that has sent `reply`. Withholds
+    /// the values that the replica has received, and those that are missing.
+    #[must_use]
+    pub fn encode_for(&self, reply: &Self) -> Bytes {
+        let is_withheld = |dot: &Dot| reply.has_received(*dot) || self.missing.contains(dot);
+        self.object.encode_without(&self.dots().filter(is_withheld).collect::<Vec<_>>())
+    }
+
+    /// Returns `true` if the sender has superseded the version `dot`, or holds its value.
+    #[must_use]
+    pub fn has_received(&self, dot: Dot) -> bool {
+        self.object.has_received(dot)
+    }
+
     /// Returns the complete object.
     ///
     /// # Errors
@@ -169,8 +216,7 @@ impl PartialObject {
     }
 
     /// Returns `true` if the version `dot` is a tombstone, possibly because its value was purged.
-    #[must_use]
-    pub fn has_tombstone(&self, dot: Dot) -> bool {
+    fn has_tombstone(&self, dot: Dot) -> bool {
         self.object.sibling(dot).is_some_and(Sibling::is_tombstone)
     }
 
@@ -195,89 +241,5 @@ impl PartialObject {
     pub fn into_reply(self) -> (ReplyObject, Vec<Dot>) {
         let bytes = self.object.encode().into();
         (ReplyObject::new(self.object, bytes), self.missing)
-    }
-}
-
-/// An object received from another replica, to be merged into the local state.
-#[derive(Clone, Debug)]
-pub enum IncomingObject {
-    Whole(WholeObject),
-    WithoutBases(ObjectWithoutBases),
-}
-
-/// A complete object with its encoding.
-#[derive(Clone, Debug)]
-pub struct WholeObject {
-    pub object: Object,
-    pub stored: Bytes,
-}
-
-/// An object whose sender has left out the bases of its patches, although its context covers them.
-///
-/// ```
-/// # use gramme_object::{Object, ObjectWithoutBases};
-/// fn write(stored: &mut Object, patch: ObjectWithoutBases) {
-///     if let Some(patch) = patch.complete(stored, |_| false) {
-///         stored.merge(&patch);
-///     }
-/// }
-/// ```
-///
-/// ```compile_fail,E0308
-/// # use gramme_object::{Object, ObjectWithoutBases};
-/// fn write(stored: &mut Object, patch: ObjectWithoutBases) {
-///     stored.merge(&patch);
-/// }
-/// ```
-#[derive(Clone, Debug)]
-pub struct ObjectWithoutBases {
-    object: Object,
-    withheld: Vec<Dot>,
-    size: usize,
-}
-
-impl IncomingObject {
-    /// Decodes the result of [`Object::encode`] or [`Object::encode_without_bases`].
-    ///
-    /// # Errors
-    /// Returns [`DecodeError`] as [`Object::decode`] does.
-    pub fn decode(bytes: Bytes) -> Result<Self, DecodeError> {
-        let (object, withheld) = Object::decode_withholding(&bytes)?;
-        Ok(match withheld.is_empty() {
-            true => Self::whole(object, bytes),
-            false => Self::WithoutBases(ObjectWithoutBases { object, withheld, size: bytes.len() }),
-        })
-    }
-
-    /// Creates an incoming object from a complete object and its encoding.
-    #[must_use]
-    pub const fn whole(object: Object, stored: Bytes) -> Self {
-        Self::Whole(WholeObject { object, stored })
-    }
-
-    /// Returns the encoded size in bytes.
-    #[must_use]
-    pub const fn size(&self) -> usize {
-        match self {
-            Self::Whole(whole) => whole.stored.len(),
-            Self::WithoutBases(partial) => partial.size,
-        }
-    }
-
-    /// Returns the timestamp of the version `dot`, if the sender has included that version.
-    #[must_use]
-    pub fn timestamp_of(&self, dot: Dot) -> Option<Timestamp> {
-        let (Self::Whole(WholeObject { object, .. }) | Self::WithoutBases(ObjectWithoutBases { object, .. })) =
-            self;
-        Some(object.sibling(dot)?.timestamp)
-    }
-}
-
-impl ObjectWithoutBases {
-    /// Copies the bases from the replica's own state. Returns `None` if one is neither there nor superseded.
-    pub fn complete(self, local: &Object, is_superseded: impl Fn(Dot) -> bool) -> Option<Object> {
-        let Self { mut object, withheld, .. } = self;
-        let has_bases = withheld.iter().all(|dot| object.restore_base(*dot, local) || is_superseded(*dot));
-        (has_bases || planted!(PatchWithoutBase)).then_some(object)
     }
 }

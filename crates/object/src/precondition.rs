@@ -18,15 +18,15 @@ pub fn object_etag(object: &VisibleObject) -> String {
     if let Some(token) = object.token() {
         return token.to_string();
     }
-    if object.siblings().len() == 1
-        && let Some(only) = object.siblings().next()
+    if object.metadata().len() == 1
+        && let Some(only) = object.metadata().next()
     {
         return version_etag(only.dot);
     }
     // Include the tombstone flag, since expiry keeps the dots. Exclude the context, which may differ
     // between replicas.
     let part = |sibling: VisibleSibling<'_>| format!("{} {} ", sibling.dot, sibling.is_tombstone());
-    short_hash(object.siblings().map(part).collect::<String>().as_bytes())
+    short_hash(object.metadata().map(part).collect::<String>().as_bytes())
 }
 
 /// Returns the ETag of a page of a key group: a hash of its keys, their ETags and the key after which the next
@@ -150,7 +150,7 @@ impl Precondition {
         }
         let is_covered = |by: &Context| match visible.token() {
             Some(token) => by.covers(token.dot()),
-            None => visible.siblings().all(|sibling| by.covers(sibling.dot)),
+            None => visible.metadata().all(|sibling| by.covers(sibling.dot)),
         };
         if self.covered_by.as_ref().is_none_or(is_covered) {
             Ok(())
@@ -208,7 +208,7 @@ fn any_etag_matches(tags: &[ETag], object: &VisibleObject, allow_weak: bool) -> 
 
 /// Returns the time of the key's last write or expiry, in Unix seconds (the resolution of HTTP dates).
 fn last_modified_secs(object: &VisibleObject) -> u64 {
-    let expired = object.siblings().filter(VisibleSibling::is_tombstone);
+    let expired = object.metadata().filter(VisibleSibling::is_tombstone);
     let expired = expired.filter_map(|sibling| sibling.expires_at_ms).max().unwrap_or_default();
     object.newest_timestamp().millis().max(expired) / 1_000
 }

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use gramme_base::Codec;
 use gramme_vclock::Dot;
 
-use crate::{DecodeError, Object, PartialObject};
+use crate::{DecodeError, Object, PartialObject, StoredObject};
 
 /// An encoded [`PartialObject`] without its missing dots, with its decoded form cached if available.
 ///
@@ -21,7 +21,7 @@ use crate::{DecodeError, Object, PartialObject};
 /// ```
 #[derive(Clone, Debug, Default)]
 pub struct ReplyObject {
-    bytes: Bytes,
+    stored: StoredObject,
     object: Option<Arc<Object>>,
 }
 
@@ -29,13 +29,19 @@ impl ReplyObject {
     /// Creates a reply's object from an object and its encoding.
     #[must_use]
     pub fn new(object: Arc<Object>, bytes: Bytes) -> Self {
-        Self { bytes, object: Some(object) }
+        Self::from_stored(object, bytes.into())
+    }
+
+    /// Creates a reply's object from an object and its stored form, whose layers are copied only if the reply leaves the node.
+    #[must_use]
+    pub const fn from_stored(object: Arc<Object>, stored: StoredObject) -> Self {
+        Self { stored, object: Some(object) }
     }
 
     /// Returns the encoded size in bytes.
     #[must_use]
-    pub const fn size(&self) -> usize {
-        self.bytes.len()
+    pub fn size(&self) -> usize {
+        self.stored.len()
     }
 
     /// Returns the object, given the versions that the reply lists as `omitted`. Decodes and caches it on first use.
@@ -45,8 +51,8 @@ impl ReplyObject {
     pub fn decode(&mut self, omitted: Vec<Dot>) -> Result<PartialObject, DecodeError> {
         let object = match self.object.take() {
             Some(object) => object,
-            None if self.bytes.is_empty() => Arc::default(),
-            None => Object::decode(&self.bytes)?.into(),
+            None if self.stored.is_empty() => Arc::default(),
+            None => self.stored.decode()?.into(),
         };
         self.object = Some(Arc::clone(&object));
         Ok(PartialObject::new(object, omitted))
@@ -55,7 +61,7 @@ impl ReplyObject {
 
 impl From<Bytes> for ReplyObject {
     fn from(bytes: Bytes) -> Self {
-        Self { bytes, object: None }
+        Self { stored: bytes.into(), object: None }
     }
 }
 
@@ -67,7 +73,7 @@ impl From<Vec<u8>> for ReplyObject {
 
 impl PartialEq for ReplyObject {
     fn eq(&self, other: &Self) -> bool {
-        self.bytes == other.bytes
+        self.stored == other.stored
     }
 }
 
@@ -77,7 +83,10 @@ impl Codec for ReplyObject {
     const MIN_SIZE: usize = Bytes::MIN_SIZE;
 
     fn encode_to(&self, out: &mut Vec<u8>) {
-        self.bytes.encode_to(out);
+        match self.stored.has_layers() {
+            true => self.stored.encoded().encode_to(out),
+            false => self.stored.head().encode_to(out),
+        }
     }
 
     fn decode_from(input: &mut Bytes) -> Result<Self, gramme_base::DecodeError> {

@@ -197,6 +197,13 @@ impl Content {
         }
     }
 
+    /// Returns the same content in the memory of `copy`, which must hold the same bytes.
+    pub(crate) fn moved_to(&self, copy: Bytes) -> Self {
+        let moved = Self { encoded: copy, ..*self };
+        debug_assert_eq!(moved, *self);
+        moved
+    }
+
     pub(crate) fn marked_as_crdt(self) -> Self {
         Self { is_crdt: true, ..self }
     }

@@ -1,20 +1,14 @@
 //! Queries on an encoded sorted set.
 //!
-//! Members are stored in order of name, like the fields of a hash, so that a write changes only the entries that it
-//! names. There is no index by score. A query by rank or score scans all entries without allocating for each, and
-//! sorts only the members that it returns.
+//! A query converts its range to ranks, and takes those members from the [layers](crate::crdt::layers). It scans all members
+//! only if the set is too small to store an order, or for a range of names whose scores differ.
+
+use std::ops::Range;
 
 use bytes::Bytes;
 
 use crate::Score;
-use crate::crdt::layout::{EncodedState, entry_name};
-
-/// A member's score and its index in order of name. The derived order is that of the sorted set.
-type Position = (Score, usize);
-
-/// The number of candidates that a selection collects, beyond twice the number that it needs, before it discards
-/// the worst.
-const SPARE_CANDIDATES: usize = 32;
+use crate::crdt::layers::{self, Layers, Member, Position};
 
 /// One end of a range of scores.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -64,44 +58,60 @@ impl MemberRange {
         if let Self::Names { min, max } = self { size(min) + size(max) } else { 0 }
     }
 
-    /// Returns `true` unless the range excludes a member by its score or name.
+    /// Returns `true` if the lower bound of a range of scores or names excludes `position`.
     #[inline]
-    pub(crate) fn admits<'a>(&self, name: impl FnOnce() -> &'a [u8], score: Score) -> bool {
+    fn starts_after(&self, Position { score, name }: Position<'_>) -> bool {
         match self {
-            Self::Ranks { .. } => true,
-            Self::Scores { min, max } => {
-                let is_above = match *min {
-                    ScoreBound::Included(min) => score >= min,
-                    ScoreBound::Excluded(min) => score > min,
-                };
-                is_above
-                    && match *max {
-                        ScoreBound::Included(max) => score <= max,
-                        ScoreBound::Excluded(max) => score < max,
-                    }
-            }
-            Self::Names { min, max } => {
-                let name = name();
-                let is_above = match min {
-                    NameBound::Lowest => true,
-                    NameBound::Highest => false,
-                    NameBound::Included(min) => name >= &min[..],
-                    NameBound::Excluded(min) => name > &min[..],
-                };
-                is_above
-                    && match max {
-                        NameBound::Lowest => false,
-                        NameBound::Highest => true,
-                        NameBound::Included(max) => name <= &max[..],
-                        NameBound::Excluded(max) => name < &max[..],
-                    }
-            }
+            Self::Ranks { .. } | Self::Names { min: NameBound::Lowest, .. } => false,
+            Self::Scores { min: ScoreBound::Included(min), .. } => score < *min,
+            Self::Scores { min: ScoreBound::Excluded(min), .. } => score <= *min,
+            Self::Names { min: NameBound::Highest, .. } => true,
+            Self::Names { min: NameBound::Included(min), .. } => name < &min[..],
+            Self::Names { min: NameBound::Excluded(min), .. } => name <= &min[..],
         }
+    }
+
+    /// Returns `true` if the upper bound of a range of scores or names excludes `position`.
+    #[inline]
+    fn ends_before(&self, Position { score, name }: Position<'_>) -> bool {
+        match self {
+            Self::Ranks { .. } | Self::Names { max: NameBound::Highest, .. } => false,
+            Self::Scores { max: ScoreBound::Included(max), .. } => score > *max,
+            Self::Scores { max: ScoreBound::Excluded(max), .. } => score >= *max,
+            Self::Names { max: NameBound::Lowest, .. } => true,
+            Self::Names { max: NameBound::Included(max), .. } => name > &max[..],
+            Self::Names { max: NameBound::Excluded(max), .. } => name >= &max[..],
+        }
+    }
+
+    /// Returns the ascending ranks of the members in the range, or `None` if finding them needs a scan.
+    pub(crate) fn ranks(&self, layers: &Layers, is_reversed: bool) -> Option<Range<usize>> {
+        let len = layers.len();
+        if let Self::Ranks { start, stop } = *self {
+            let ranks = resolve_ranks(start, stop, len);
+            return Some(window(0..len, is_reversed, ranks.start, ranks.len()));
+        }
+        let score_at = |rank: usize| layers.range(rank..rank + 1).pop().map(Member::score);
+        if !layers.is_ordered()
+            || matches!(self, Self::Names { .. }) && score_at(0) != score_at(len.saturating_sub(1))
+        {
+            return None;
+        }
+        let start = layers.count_before(|position| self.starts_after(position));
+        Some(start..layers.count_before(|position| !self.ends_before(position)).max(start))
     }
 }
 
+/// Returns up to `limit` of `ranks`, after skipping `offset` of them at the start or, if `is_reversed` is set, at the end.
+pub(crate) fn window(ranks: Range<usize>, is_reversed: bool, offset: usize, limit: usize) -> Range<usize> {
+    let offset = offset.min(ranks.len());
+    let count = limit.min(ranks.len() - offset);
+    let start = if is_reversed { ranks.end - offset - count } else { ranks.start + offset };
+    start..start + count
+}
+
 /// Converts inclusive ranks, which may be negative, to a range within `0..len`.
-pub(crate) fn resolve_ranks(start: i64, stop: i64, len: usize) -> std::ops::Range<usize> {
+fn resolve_ranks(start: i64, stop: i64, len: usize) -> Range<usize> {
     let len = len as i64;
     let absolute = |rank: i64| if rank < 0 { rank + len } else { rank };
     let end = absolute(stop).saturating_add(1).clamp(0, len);
@@ -121,17 +131,13 @@ pub(crate) fn resolve_ranks(start: i64, stop: i64, len: usize) -> std::ops::Rang
 /// assert_eq!(set.select(&MemberRange::ALL, false, 0, 1)[0].0, "bob");
 /// ```
 #[derive(Clone, Debug, Default)]
-pub struct SortedSet(Option<EncodedState>);
+pub struct SortedSet(pub(crate) Layers);
 
 impl SortedSet {
-    pub(crate) const fn new(state: Option<EncodedState>) -> Self {
-        Self(state)
-    }
-
     /// Returns the number of members in O(1) time.
     #[must_use]
     pub fn len(&self) -> usize {
-        self.0.as_ref().map_or(0, EncodedState::collection_len)
+        self.0.len()
     }
 
     /// Returns `true` if there are no members.
@@ -140,49 +146,38 @@ impl SortedSet {
         self.len() == 0
     }
 
-    /// Returns the score of a member in O(log n) time.
+    /// Returns the score of a member in O(log n) time per layer.
     #[must_use]
     pub fn score(&self, name: &[u8]) -> Option<Score> {
-        let state = self.0.as_ref()?;
-        Some(state.score(state.find(name)?))
-    }
-
-    /// Returns the member at `index` in order of name, with its score. Takes O(1) time.
-    #[must_use]
-    pub fn member_at(&self, index: usize) -> Option<(Bytes, Score)> {
-        let state = self.0.as_ref()?;
-        let entry = state.entry(index)?;
-        Some((state.share(entry_name(entry)), state.score(entry)))
+        self.0.find(name).map(Member::score)
     }
 
     /// Returns an iterator over the members and their scores, in order of name.
     pub fn members(&self) -> impl Iterator<Item = (Bytes, Score)> {
-        (0..self.len()).filter_map(|index| self.member_at(index))
+        self.0.members().map(scored)
     }
 
-    /// Returns the number of members that precede a member, and its score. Takes O(n) time.
+    /// Returns up to `count` distinct random members. A negative count allows repetition, and the caller must limit it.
+    pub fn sample(&self, count: i64, seed: u64) -> impl Iterator<Item = (Bytes, Score)> {
+        self.0.sample(count, seed).into_iter().map(scored)
+    }
+
+    /// Returns the number of members that precede a member, and its score. Takes O(log n) time per layer.
     #[must_use]
     pub fn rank(&self, name: &[u8]) -> Option<(usize, Score)> {
-        let state = self.0.as_ref()?;
-        let score = self.score(name)?;
-        let precedes =
-            |entry: &&[u8]| state.score(entry).cmp(&score).then_with(|| entry_name(entry).cmp(name)).is_lt();
-        Some(((0..state.len()).filter_map(|index| state.entry(index)).filter(precedes).count(), score))
+        self.0.rank(name)
     }
 
-    /// Returns the number of members in `range`. Takes O(n) time.
+    /// Returns the number of members in `range`. Takes O(log n) time per layer, or O(n) for names whose scores differ.
     #[must_use]
     pub fn count(&self, range: &MemberRange) -> usize {
-        match *range {
-            MemberRange::Ranks { start, stop } => resolve_ranks(start, stop, self.len()).len(),
-            _ => (0..self.len()).filter_map(|index| self.position_in(range, index)).count(),
-        }
+        range.ranks(&self.0, false).map_or_else(|| self.scan(range).count(), |ranks| ranks.len())
     }
 
     /// Returns up to `limit` members of `range` in order, after skipping `offset` of them. If `is_reversed` is set,
     /// the order is descending, and ranks count from the highest score.
     ///
-    /// Takes O(n + k log k) time to return k of n members.
+    /// Takes O(log² n + k) time per layer to return k of n members, or O(n) for names whose scores differ.
     #[must_use]
     pub fn select(
         &self,
@@ -191,73 +186,30 @@ impl SortedSet {
         offset: usize,
         limit: usize,
     ) -> Vec<(Bytes, Score)> {
-        let positions = if let MemberRange::Ranks { start, stop } = *range {
-            let ranks = resolve_ranks(start, stop, self.len());
-            let start = ranks.start.saturating_add(offset).min(ranks.end);
-            let count = limit.min(ranks.end - start);
-            let following = self.len() - start - count;
-            // Selecting from the nearer end keeps fewer candidates.
-            if start <= following {
-                self.select_positions(range, is_reversed, start, count)
-            } else {
-                self.select_positions(range, !is_reversed, following, count).into_iter().rev().collect()
-            }
+        let mut members = if let Some(ranks) = range.ranks(&self.0, is_reversed) {
+            self.0.range(window(ranks, is_reversed, offset, limit))
         } else {
-            self.select_positions(range, is_reversed, offset, limit)
+            let candidates: Vec<_> = self.scan(range).collect();
+            let ranks = window(0..candidates.len(), is_reversed, offset, limit);
+            layers::select(candidates, ranks)
         };
-        positions.into_iter().filter_map(|(_, index)| self.member_at(index)).collect()
+        if is_reversed {
+            members.reverse();
+        }
+        members.into_iter().map(scored).collect()
     }
 
-    #[inline]
-    fn position_in(&self, range: &MemberRange, index: usize) -> Option<Position> {
-        let state = self.0.as_ref()?;
-        let entry = state.entry(index)?;
-        let score = state.score(entry);
-        range.admits(|| entry_name(entry), score).then_some((score, index))
+    fn scan(&self, range: &MemberRange) -> impl Iterator<Item = (Score, Member<'_>)> {
+        self.0.members().filter_map(|member| {
+            let position = member.position();
+            (!range.starts_after(position) && !range.ends_before(position))
+                .then_some((position.score, member))
+        })
     }
+}
 
-    /// Returns up to `limit` of the positions that `range` admits in order, after skipping `offset` of them.
-    fn select_positions(
-        &self,
-        range: &MemberRange,
-        is_reversed: bool,
-        offset: usize,
-        limit: usize,
-    ) -> Vec<Position> {
-        let len = self.len();
-        let needed = offset.saturating_add(limit).min(self.len());
-        if offset >= needed {
-            return Vec::new();
-        }
-        let order =
-            |one: &Position, other: &Position| if is_reversed { other.cmp(one) } else { one.cmp(other) };
-        let mut best = Vec::new();
-        let mut cutoff = None::<Position>;
-        for step in 0..len {
-            // Scores often grow with names, and the scan is fastest if it finds the best members first.
-            let index = if is_reversed { len - 1 - step } else { step };
-            if let Some(position) = self.position_in(range, index)
-                && cutoff.is_none_or(|cutoff| order(&position, &cutoff).is_lt())
-            {
-                best.push(position);
-                if best.len() == 2 * needed + SPARE_CANDIDATES {
-                    cutoff = Some(*best.select_nth_unstable_by(needed, order).1);
-                    best.truncate(needed);
-                }
-            }
-        }
-        if best.len() > needed {
-            best.select_nth_unstable_by(needed, order);
-            best.truncate(needed);
-        }
-        if best.len() <= offset {
-            return Vec::new();
-        }
-        best.select_nth_unstable_by(offset, order);
-        best.drain(..offset);
-        best.sort_unstable_by(order);
-        best
-    }
+fn scored(member: Member<'_>) -> (Bytes, Score) {
+    (member.name(), member.score())
 }
 
 #[cfg(test)]

@@ -171,7 +171,7 @@ impl Object {
             self.versions().values().find(|sibling| !sibling.is_tombstone() && !sibling.has_expired(now_ms));
         let state = live.map(|sibling| {
             let sibling = Sibling { timestamp: ENDLESS_WRITE.timestamp, ..sibling.clone() };
-            EncodedState::from_sibling(ENDLESS_WRITE.actor, &sibling)
+            EncodedState::from_sibling(Dot::new(ENDLESS_WRITE.actor, 0), &sibling)
         });
         CrdtState::merge(state.into_iter().collect()).unwrap_or(CrdtState::cleared(ENDLESS_WRITE))
     }

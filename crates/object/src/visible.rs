@@ -3,14 +3,20 @@
 //! A view can have tombstones and a context that no write has created, or only some fields of a collection.
 //! Neither it, its siblings nor its encoding can therefore be converted back to their stored forms. The one exception
 //! is [`VisibleObject::to_backup_row`].
+//!
+//! Encoding the merged versions of a collection takes O(n) time, and most readers need only a few members or none. A view
+//! therefore encodes them on first use. The methods that do so say that they *encode*.
+
+use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use gramme_base::{Codec, planted};
 use gramme_vclock::{Context, Dot};
 
+use crate::crdt::state::CrdtState;
 use crate::{
     ConflictResolution, Content, DecodeError, Excerpt, Object, Projection, Rank, Sibling, TimeBounds,
-    Timestamp,
+    Timestamp, ValueView,
 };
 
 /// A key as a reader sees it, with conflicts resolved and expired values hidden.
@@ -48,8 +54,38 @@ use crate::{
 ///     Object::decode(&read.encode()).ok()
 /// }
 /// ```
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct VisibleObject(Object);
+#[derive(Clone, Debug, Default)]
+pub struct VisibleObject {
+    object: Object,
+    form: Form,
+}
+
+/// The meaning of the contents in a [`VisibleObject`].
+#[derive(Clone, Debug, Default)]
+enum Form {
+    #[default]
+    Whole,
+    Excerpt,
+    /// The only content is empty, and stands for this collection.
+    Merged(Arc<MergedCollection>),
+}
+
+#[derive(Debug)]
+struct MergedCollection {
+    /// The versions that were merged.
+    stored: Object,
+    state: CrdtState,
+    view: OnceLock<Option<ValueView>>,
+    encoded: OnceLock<Object>,
+}
+
+impl PartialEq for VisibleObject {
+    fn eq(&self, other: &Self) -> bool {
+        self.encoded() == other.encoded()
+    }
+}
+
+impl Eq for VisibleObject {}
 
 /// A version as a reader sees it. See [`Sibling`] for the fields.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -107,7 +143,7 @@ impl Object {
                 return None;
             }
         }
-        Some(VisibleObject(visible))
+        Some(VisibleObject::new(visible))
     }
 
     /// Returns the [excerpt](Self::excerpt) for `projection` if there is one, and otherwise the whole object.
@@ -119,34 +155,107 @@ impl Object {
         }
     }
 
-    /// Replaces the versions with one that holds `excerpt`, and keeps the context.
-    pub(crate) fn with_excerpt(mut self, excerpt: Excerpt) -> ReadObject {
-        if let Some((first, sibling)) = self.siblings().first().cloned() {
-            let sibling = Sibling { timestamp: self.newest_timestamp(), content: Some(excerpt.0), ..sibling };
-            self.versions_mut().retain(|dot, _| dot == first);
-            self.versions_mut().replace(first, sibling);
+    /// Replaces the versions with one that holds `excerpt`, and keeps the context and the dots.
+    pub(crate) fn with_excerpt(self, excerpt: Excerpt) -> ReadObject {
+        let timestamp = self.newest_timestamp();
+        let object = self.collapse(|first| Sibling { timestamp, content: Some(excerpt.0), ..first });
+        ReadObject::Excerpt(ExcerptObject(object))
+    }
+
+    /// Replaces the first version with the result of `merged`. The others become placeholder tombstones that delete
+    /// nothing, because ETags and preconditions need their dots.
+    pub(crate) fn collapse(mut self, merged: impl FnOnce(Sibling) -> Sibling) -> Self {
+        let Some((first, sibling)) = self.siblings().first().cloned() else { return self };
+        self.versions_mut().replace(first, merged(sibling));
+        for dot in self.versions().dots().skip(1).collect::<Vec<_>>() {
+            let placeholder = Sibling {
+                timestamp: Timestamp::default(),
+                write_id: 0,
+                expires_at_ms: None,
+                content: None,
+                origin: None,
+                strict: None,
+            };
+            self.versions_mut().replace(dot, placeholder);
         }
-        ReadObject::Excerpt(ExcerptObject(self))
+        self
+    }
+
+    fn content_bytes(&self) -> usize {
+        self.versions().values().filter_map(|sibling| Some(sibling.content.as_ref()?.as_bytes().len())).sum()
     }
 }
 
 impl VisibleObject {
-    pub(crate) const fn new(view: Object) -> Self {
-        Self(view)
+    pub(crate) const fn new(object: Object) -> Self {
+        Self { object, form: Form::Whole }
+    }
+
+    /// Creates the view of the collection `state`, which is merged from `stored` and has the metadata of `version`.
+    pub(crate) fn from_merged(stored: Object, state: CrdtState, version: Sibling) -> Self {
+        let object =
+            stored.clone().collapse(|_| Sibling { content: Some(Content::from_body(b"")), ..version });
+        let merged = MergedCollection { stored, state, view: OnceLock::new(), encoded: OnceLock::new() };
+        Self { object, form: Form::Merged(Arc::new(merged)) }
+    }
+
+    fn encoded(&self) -> &Object {
+        let Form::Merged(merged) = &self.form else { return &self.object };
+        merged.encoded.get_or_init(|| {
+            self.object.clone().collapse(|first| Sibling { content: Some(merged.state.encode()), ..first })
+        })
+    }
+
+    /// Returns the versions for their metadata. Their contents may be empty.
+    pub(crate) fn metadata(&self) -> impl ExactSizeIterator<Item = VisibleSibling<'_>> {
+        self.object.siblings().iter().map(VisibleSibling::from)
+    }
+
+    /// Returns the values without encoding them. Takes O(n) time only after concurrent rewrites of a whole collection.
+    pub fn views(&self) -> impl Iterator<Item = ValueView> {
+        self.metadata().filter_map(|sibling| sibling.content).filter_map(move |content| match &self.form {
+            Form::Whole | Form::Excerpt => Some(content.view()),
+            Form::Merged(merged) => merged.view.get_or_init(|| merged.state.clone().view(None)).clone(),
+        })
+    }
+
+    /// Returns the total size of the values in bytes, without encoding them.
+    #[must_use]
+    pub fn size(&self) -> usize {
+        match &self.form {
+            Form::Whole | Form::Excerpt => self.object.content_bytes(),
+            Form::Merged(merged) => merged.stored.collection_bytes(),
+        }
+    }
+
+    /// Returns the number of bytes that a pass over a whole collection visits, or 0 for an excerpt or any other value.
+    #[must_use]
+    pub fn collection_bytes(&self) -> usize {
+        match &self.form {
+            Form::Whole if self.contents().any(Content::is_crdt) => self.size(),
+            Form::Whole | Form::Excerpt => 0,
+            Form::Merged(merged) => merged.state.size(),
+        }
+    }
+
+    /// Returns `true` if the view has only the part of a collection that the read's [`Projection`] selects.
+    #[must_use]
+    pub const fn is_excerpt(&self) -> bool {
+        matches!(self.form, Form::Excerpt)
     }
 
     /// Returns the causal context for the reader's next write.
     #[must_use]
     pub const fn context(&self) -> &Context {
-        self.0.context()
+        self.object.context()
     }
 
-    /// Returns the versions, including tombstones, in the order of their dots.
+    /// Returns the versions, including tombstones, in the order of their dots. Encodes a collection.
     pub fn siblings(&self) -> impl ExactSizeIterator<Item = VisibleSibling<'_>> {
-        self.0.siblings().iter().map(VisibleSibling::from)
+        self.encoded().siblings().iter().map(VisibleSibling::from)
     }
 
-    /// Returns the values of the versions that are not tombstones.
+    /// Returns the values of the versions that are not tombstones. Encodes a collection.
     pub fn contents(&self) -> impl Iterator<Item = &Content> {
         self.siblings().filter_map(|sibling| sibling.content)
     }
@@ -154,43 +263,47 @@ impl VisibleObject {
     /// Returns `true` if at least one sibling is not a tombstone.
     #[must_use]
     pub fn has_value(&self) -> bool {
-        self.0.has_value()
+        self.object.has_value()
     }
 
     /// Returns the earliest expiry time of the values, in Unix milliseconds.
     #[must_use]
     pub fn next_expiry(&self) -> Option<u64> {
-        self.0.next_expiry()
+        self.object.next_expiry()
     }
 
     /// Returns the highest timestamp among the siblings.
     #[must_use]
     pub fn newest_timestamp(&self) -> Timestamp {
-        self.0.newest_timestamp()
+        self.object.newest_timestamp()
     }
 
     /// Returns the fencing token of a strict key.
     #[must_use]
     pub fn token(&self) -> Option<Rank> {
-        self.0.token()
+        self.object.token()
     }
 
-    /// Returns a copy with the full context, and only the siblings whose dots match `predicate`.
+    /// Returns a copy with the full context, and only the siblings whose dots match `predicate`. Encodes a collection.
     #[must_use]
     pub fn filter_versions(&self, predicate: impl Fn(&Dot) -> bool) -> Self {
-        Self(self.0.filter_versions(predicate))
+        Self::new(self.encoded().filter_versions(predicate))
     }
 
     /// Encodes the view for a response.
     #[must_use]
     pub fn encode(&self) -> EncodedView {
-        EncodedView(self.0.encode().into())
+        EncodedView(self.encoded().encode().into())
     }
 
     /// Encodes the view as a row of a backup. A restore does not merge rows, but writes their values as new versions.
     #[must_use]
     pub fn to_backup_row(&self) -> Bytes {
-        self.encode().0
+        match &self.form {
+            Form::Whole | Form::Excerpt => self.encode().0,
+            // Copying the versions is much faster than merging them, which the reader of the row does anyway.
+            Form::Merged(merged) => merged.stored.encode().into(),
+        }
     }
 }
 
@@ -216,7 +329,7 @@ impl EncodedView {
     /// # Errors
     /// Returns [`DecodeError`] as [`Object::decode`] does.
     pub fn decode(&self) -> Result<VisibleObject, DecodeError> {
-        Object::decode(&self.0).map(VisibleObject)
+        Object::decode(&self.0).map(VisibleObject::new)
     }
 }
 
@@ -250,19 +363,43 @@ pub enum ReadObject {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ExcerptObject(Object);
 
+impl ExcerptObject {
+    fn visible(self, resolution: ConflictResolution, time: TimeBounds) -> Option<VisibleObject> {
+        // The placeholders must take no part in the merge.
+        let first = self.0.versions().dots().next();
+        let visible = self.0.filter_versions(|dot| Some(*dot) == first).visible(resolution, time)?;
+        let version = visible.encoded().versions().values().next().cloned();
+        Some(VisibleObject {
+            object: self.0.collapse(|stored| version.unwrap_or(stored)),
+            form: Form::Excerpt,
+        })
+    }
+}
+
 impl ReadObject {
     /// Returns the key as a reader sees it. See [`Object::visible`].
     #[inline]
     #[must_use]
     pub fn visible(self, resolution: ConflictResolution, time: TimeBounds) -> Option<VisibleObject> {
-        let (Self::Whole(object) | Self::Excerpt(ExcerptObject(object))) = self;
-        object.visible(resolution, time)
+        match self {
+            Self::Whole(object) => object.visible(resolution, time),
+            Self::Excerpt(excerpt) => excerpt.visible(resolution, time),
+        }
     }
 
-    /// Returns the number of versions, of which an excerpt has one.
+    /// Returns the total size of the versions' contents, in bytes.
+    #[must_use]
+    pub fn size(&self) -> usize {
+        let (Self::Whole(object) | Self::Excerpt(ExcerptObject(object))) = self;
+        object.content_bytes()
+    }
+
+    /// Returns the number of versions, of which an excerpt has one. Patches do not count, because they are not conflicts.
     #[must_use]
     pub fn sibling_count(&self) -> usize {
-        let (Self::Whole(object) | Self::Excerpt(ExcerptObject(object))) = self;
-        object.siblings().len()
+        match self {
+            Self::Whole(object) => object.versions().values().filter(|sibling| !sibling.is_patch()).count(),
+            Self::Excerpt(_) => 1,
+        }
     }
 }

@@ -6,8 +6,8 @@ use bytes::Bytes;
 use gramme_object::{
     BitField, BitOperation, Command, CommandContext, CommandError, CommandOutcome, ConflictResolution,
     Content, Expiry, Freshness, HyperLogLog, IncomingObject, Key, MemberRange, Mutation, MutationError,
-    NameBound, NewVersion, Object, Overflow, PatchPolicy, Projection, REDIS_TYPE, ReadObject, Replies, Reply,
-    Score, ScoreBound, ScoreCondition, TimeBounds, Timestamp, Value, ValueView, WriteOp,
+    NewVersion, Object, Overflow, PatchPolicy, Projection, REDIS_TYPE, ReadObject, Replies, Reply, Score,
+    ScoreBound, ScoreCondition, TimeBounds, Timestamp, Value, ValueView, WriteOp,
 };
 use gramme_vclock::{Actor, Dot};
 use rand::rngs::StdRng;
@@ -32,8 +32,9 @@ struct Replicas {
     has_patches: bool,
     /// The size limit of a collection, if it is not 1,000 bytes.
     max_bytes: Option<usize>,
-    /// Whether the replicas have different positions, so that most do not fold concurrent bases.
+    /// Whether the replicas other than the first do not lead, and so do not fold concurrent bases.
     keeps_several_bases: bool,
+    absorb_percent: usize,
 }
 
 impl Replicas {
@@ -57,8 +58,9 @@ impl Replicas {
             max_string_bytes: self.max_bytes.unwrap_or(1_000),
             patches: self.has_patches.then_some(PatchPolicy {
                 min_base_bytes: 0,
-                max_total_bytes: self.max_bytes.unwrap_or(1_000),
-                position: if self.keeps_several_bases { 1 + at } else { 1 },
+                absorb_percent: self.absorb_percent,
+                leads: at == 0 || !self.keeps_several_bases,
+                ..PatchPolicy::DEFAULT
             }),
         };
         let expiry = self.expiry.unwrap_or(Expiry::BucketDefault);
@@ -248,22 +250,29 @@ fn sorted_set_encoding_matches_golden_file() {
 #[test]
 fn patch_encoding_matches_golden_file() {
     let object = play_on(with_patches(), "0 hset 1 a,0 hset 2 b,0 expire 9,0 hdel 1").merged();
-    let partial = object.encode_without_bases().expect("has a patch");
+    let is_base = |dot| object.sibling(dot).is_some_and(gramme_object::Sibling::is_base);
+    let partial =
+        gramme_object::OutgoingObject::without_layers(&object, 0, is_base).expect("has a patch").bytes();
     let hex = |bytes: &[u8]| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
     assert_eq!(hex(&object.encode()) + " " + &hex(&partial), include_str!("golden/patch-1.hex").trim());
-    assert!(Object::decode(&partial.clone().into()).is_err(), "a partial object must never be stored");
-    let Ok(IncomingObject::WithoutBases(decoded)) = IncomingObject::decode(partial.into()) else {
+    assert!(Object::decode(&partial).is_err(), "a partial object must never be stored");
+    let Ok(IncomingObject::WithoutLayers(decoded)) = IncomingObject::decode(partial) else {
         panic!("the base should be withheld")
     };
-    assert_eq!(decoded.clone().complete(&Object::new(), |_| false), None);
-    assert!(decoded.clone().complete(&Object::new(), |_| true).is_some_and(|rest| rest.has_only_patches()));
-    assert_eq!(decoded.complete(&object, |_| false), Some(object));
+    assert_eq!(decoded.clone().complete(&Object::new(), |_| false), Err(decoded.withheld().collect()));
+    assert!(decoded.clone().complete(&Object::new(), |_| true).is_ok_and(|rest| rest.has_only_patches()));
+    assert_eq!(decoded.complete(&object, |_| false), Ok(object));
 }
 
 #[test]
 fn removing_large_fields_releases_their_space() {
     let steps = format!("0 hset 1 a,0 hset 2 {},0 hset 3 b,0 hdel 2", "x".repeat(9_000));
-    assert!(stored_bytes(&play_on(Replicas { max_bytes: Some(1 << 20), ..with_patches() }, &steps)) < 200);
+    assert!(
+        stored_bytes(&play_on(
+            Replicas { max_bytes: Some(1 << 20), absorb_percent: 400, ..with_patches() },
+            &steps
+        )) < 200
+    );
 }
 
 fn with_patches() -> Replicas {
@@ -324,7 +333,12 @@ fn patches_and_excerpts_give_the_same_results_as_whole_versions() {
     for round in 0..histories {
         let prefix = ["f", "m", "z"][round % 3];
         let has_ties = round % 2 == 0;
-        let mut patched = Replicas { has_ties, keeps_several_bases: round % 4 < 2, ..with_patches() };
+        let mut patched = Replicas {
+            has_ties,
+            keeps_several_bases: round % 4 < 2,
+            absorb_percent: round % 5 * 25,
+            ..with_patches()
+        };
         let mut whole = Replicas { has_patches: false, ..patched.clone() };
         let mut history = String::new();
         for _ in 0..60 {
@@ -347,12 +361,15 @@ fn patches_and_excerpts_give_the_same_results_as_whole_versions() {
                 "GC: {history}"
             );
             assert!(!ours.has_only_patches(), "{history}");
+            assert!(ours.has_consistent_order(), "{history}");
             concurrent_patches +=
                 usize::from(ours.versions().values().filter(|version| version.is_patch()).count() > 1);
             let name = Bytes::from(format!("{prefix}{}", rng.random_range(1..8_u8)));
-            if let excerpt @ ReadObject::Excerpt(_) =
-                ours.project(Some(&Projection { names: vec![name.clone()], needs_length: true }))
-            {
+            if let excerpt @ ReadObject::Excerpt(_) = ours.project(Some(&Projection {
+                names: vec![name.clone()],
+                needs_length: true,
+                selectors: Vec::new(),
+            })) {
                 assert_eq!(
                     point_read(excerpt, now, &name),
                     point_read(ReadObject::Whole(expected), now, &name),
@@ -813,7 +830,7 @@ fn assert_pairs_merge_to_one_order<const N: usize>(commands: [&str; N]) {
     );
 }
 
-/// A long write uses an index of the collection, which a write of one command never builds.
+/// A long write uses private layers, which a write of one command never builds.
 #[test]
 fn long_write_matches_separate_writes() {
     let mut rng = StdRng::seed_from_u64(1);
@@ -880,37 +897,4 @@ fn expired_string_is_retained_for_one_hour() {
     let key = Key::new(REDIS_TYPE, "0", "k").expect("valid parts");
     assert_eq!(play("0 set 5 9").merged().purgeable_at(&key), Some(109 + 3_600_000));
     assert_eq!(play("0 set 5 9,0 persist").merged().purgeable_at(&key), None);
-}
-
-#[test]
-fn repeated_range_queries_use_index() {
-    let scores = ["-inf", "-1", "0", "0", "1", "1", "2", "inf"].map(score);
-    let members = scores.iter().enumerate().map(|(at, score)| (Bytes::from(format!("z{}", 9 - at)), *score));
-    let mutation = Mutation::new(WriteOp::Delete);
-    let mut copy = Object::new().begin_strict_write(&mutation, 100, 0, 1_000, 1_000, 0).expect("begin write");
-    copy.run(&Command::set_scores(members.collect())).expect("fill set");
-    assert!((0..1_000).any(|_| copy.select_indexed(&MemberRange::ALL, false, 0, 1).is_some()));
-    copy.run(&Command::RemoveScores(vec!["z3".into()])).expect("remove member");
-    let Some((ValueView::SortedSet(set), _)) = copy.read() else { panic!("not a sorted set") };
-    let bounds = [scores.map(ScoreBound::Included), scores.map(ScoreBound::Excluded)].concat();
-    let mut ranges =
-        vec![MemberRange::Names { min: NameBound::Excluded("z4".into()), max: NameBound::Highest }];
-    for start in -9..9 {
-        ranges.extend((-9..9).map(|stop| MemberRange::Ranks { start, stop }));
-    }
-    for &min in &bounds {
-        ranges.extend(bounds.iter().map(|&max| MemberRange::Scores { min, max }));
-    }
-    for range in &ranges {
-        for (offset, limit) in [(0, usize::MAX), (0, 1), (1, 2), (usize::MAX, 1)] {
-            for is_reversed in [false, true] {
-                let expected = set.select(range, is_reversed, offset, limit);
-                assert_eq!(
-                    copy.select_indexed(range, is_reversed, offset, limit),
-                    Some(expected),
-                    "{range:?}"
-                );
-            }
-        }
-    }
 }

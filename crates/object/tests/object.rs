@@ -306,7 +306,7 @@ fn limits_match_documentation() {
     assert_eq!((limits::DEFAULT_MAX_VALUE_BYTES, limits::MAX_VALUE_BYTES), (1_048_576, 16_777_216));
     assert_eq!(
         (limits::MAX_OBJECT_BYTES, limits::MAX_STORED_OBJECT_BYTES, limits::DEFAULT_MAX_SIBLINGS),
-        (33_554_432, 51_380_224, 100)
+        (33_554_432, 63_963_136, 100)
     );
 }
 

@@ -23,8 +23,10 @@
 //!
 //! A read of part of a collection has a [`Projection`], and its result is an [`Excerpt`]. An owner may send an
 //! excerpt in place of its large values. It describes exactly that owner's versions, so it is used only if they
-//! are the versions of the merged replies.
+//! are the versions of the merged replies. After concurrent writes, no owner may have all of them. The coordinator then sends
+//! one owner the few layers that it lacks, and that owner returns an excerpt of the merge.
 
+use bytes::Bytes;
 use gramme_base::{NodeId, debug_panic, planted};
 use gramme_object::{Excerpt, Object, PartialObject, Projection, ReadObject};
 use gramme_vclock::{Context, Dot};
@@ -71,6 +73,11 @@ pub enum GetAction {
     ///
     /// Call [`GetFsm::on_value_timeout`] after a short delay, so that other replicas can be tried.
     FetchValues(Vec<DotQuery>),
+    /// Ask an owner for an excerpt of the merge of its versions with the encoded replies `merged`, whose versions the query
+    /// lists. See [`GetFsm::on_excerpt`].
+    ///
+    /// Call [`GetFsm::on_value_timeout`] after a short delay, so that other owners can be tried.
+    FetchExcerpt { query: DotQuery, merged: Bytes },
     /// The read coordinator must wait for a large value that all replies so far have omitted but a pending
     /// reply may contain.
     ///
@@ -149,6 +156,7 @@ struct ReplicaResponse {
     /// The versions that this replica reported as superseded. Discarded with its response if the replica
     /// fails later.
     superseded: Vec<Dot>,
+    excerpt_source: ExcerptSource,
 }
 
 impl ReplicaResponse {
@@ -163,6 +171,7 @@ impl ReplicaResponse {
             pending_queries: 0,
             pending_fetches: 0,
             superseded: Vec::new(),
+            excerpt_source: ExcerptSource::Unasked,
         }
     }
 
@@ -196,6 +205,16 @@ enum ValueWait {
     Waiting,
     /// The get's wait for an omitted value has timed out, so the value is fetched explicitly.
     Expired,
+}
+
+/// The part that an owner has in taking an excerpt of the merged replies.
+#[derive(Clone, Debug)]
+enum ExcerptSource {
+    Unasked,
+    /// The owner has answered or failed, or another one could not take an excerpt.
+    Finished,
+    /// The owner was sent these merged replies, and has not answered.
+    Asked(Box<PartialObject>),
 }
 
 /// The state machine that coordinates one quorum read.
@@ -380,11 +399,14 @@ impl GetFsm {
     /// its value.
     #[must_use]
     pub fn has_received(&self, node: NodeId, dot: Dot) -> bool {
-        self.responses().any(|(participant, response)| {
-            participant.node == node
-                && response.object.context().covers(dot)
-                && !response.object.has_tombstone(dot)
-        })
+        self.responses()
+            .any(|(participant, response)| participant.node == node && response.object.has_received(dot))
+    }
+
+    /// Returns the context of the merged replies.
+    #[must_use]
+    pub fn known_versions(&self) -> Context {
+        self.merged().context().clone()
     }
 
     /// Returns `true` if `node` takes part in the read as an owner, not as a fallback or an extra node
@@ -583,15 +605,14 @@ impl GetFsm {
                     self.mark_responded();
                     return GetAction::Respond(object);
                 }
-                if self.is_fetching() && !self.deadline_passed {
+                if self.is_fetching() && !self.deadline_passed && !self.can_fetch_excerpt() {
                     return GetAction::Wait;
                 }
                 if let Some(wait) = self.wait_for_value() {
                     return wait;
                 }
-                let queries = self.value_queries();
                 if !self.deadline_passed {
-                    return GetAction::FetchValues(queries);
+                    return self.next_fetch();
                 }
             }
             self.abandon_queries();
@@ -619,11 +640,16 @@ impl GetFsm {
         if !self.is_complete() {
             return GetAction::Wait;
         }
-        // A point read must not transfer a large collection only to repair it. Anti-entropy does that.
-        if self.deadline_passed || !self.excerpts.is_empty() || self.replicas_agree() || self.has_values() {
+        if self.deadline_passed || self.replicas_agree() || self.has_values() || self.skips_repair() {
             return GetAction::Finished;
         }
-        GetAction::FetchValues(self.value_queries())
+        self.fetch_values(self.merged().missing().to_vec())
+    }
+
+    /// Returns `true` if a read of a few members would have to transfer layers only to repair them. Anti-entropy does that.
+    fn skips_repair(&self) -> bool {
+        let merged = self.merged();
+        self.projection.is_some() && merged.layer_bytes(|dot| merged.missing().contains(&dot)) > 0
     }
 
     /// Returns `true` if the replies to a read contain or supersede every version that the client's session
@@ -750,6 +776,48 @@ impl GetFsm {
         self.on_follow_up(from, reply, superseded, extras, FollowUp::ValueFetch)
     }
 
+    /// Handles an owner's reply to [`GetAction::FetchExcerpt`].
+    ///
+    /// The result leaves out the replies that have arrived since the request, because the earlier ones were a quorum.
+    pub fn on_excerpt(
+        &mut self,
+        from: NodeId,
+        reply: GetReply,
+        superseded: &[Dot],
+        extras: &ReplyExtras,
+    ) -> GetAction {
+        let Some(response) = self.response_mut(from) else { return GetAction::Wait };
+        let ExcerptSource::Asked(sent) =
+            std::mem::replace(&mut response.excerpt_source, ExcerptSource::Finished)
+        else {
+            return GetAction::Wait;
+        };
+        if let GetReply::Failed(failure) = reply
+            && let Some(participant) =
+                self.tracker.participants.iter_mut().find(|participant| participant.node == from)
+        {
+            abandon(participant, failure);
+        }
+        // The other owners would refuse too, so the values must not wait for them.
+        if matches!(reply, GetReply::Object(_)) && extras.excerpt.is_none() {
+            for participant in &mut self.tracker.participants {
+                if let Some(ResponseState::Ok(response)) = &mut participant.response {
+                    response.excerpt_source = ExcerptSource::Finished;
+                }
+            }
+        }
+        if let (GetReply::Object(current), Some(excerpt)) = (reply, &extras.excerpt)
+            && !self.has_responded()
+            && self.is_satisfied()
+        {
+            let merged =
+                PartialObject::merge_all([&*sent, &current].into_iter(), |dot| superseded.contains(&dot));
+            self.mark_responded();
+            return GetAction::Respond(merged.with_excerpt(excerpt.clone()));
+        }
+        self.next_action()
+    }
+
     /// Handles a quorum read's timeout while waiting for a large value that replies omitted, and fetches it
     /// from another replica.
     pub fn on_value_timeout(&mut self) -> GetAction {
@@ -760,10 +828,58 @@ impl GetFsm {
         if !self.is_fetching() {
             return self.next_action();
         }
-        match self.value_queries() {
-            queries if queries.is_empty() => GetAction::Wait,
-            queries => GetAction::FetchValues(queries),
+        if self.has_responded() && self.skips_repair() {
+            return GetAction::Wait;
         }
+        self.next_fetch()
+    }
+
+    /// Returns the next request for the data that the replies have omitted, or waits if all suitable replicas have been asked.
+    fn next_fetch(&mut self) -> GetAction {
+        let merged = self.merged();
+        let mut missing = merged.missing().to_vec();
+        let is_checked = self.is_satisfied() && !self.has_pending_queries();
+        if let Some(node) = self.best_excerpt_source(&merged)
+            && let Some(response) = self.response_mut(node)
+        {
+            missing.retain(|dot| !response.object.has_received(*dot));
+            if !missing.is_empty() {
+                return self.fetch_values(missing);
+            }
+            if !is_checked {
+                // The merged replies may not become a result yet, so only the delay starts again.
+                return GetAction::FetchValues(Vec::new());
+            }
+            let query = DotQuery { node, dots: merged.dots().collect() };
+            let encoded = merged.encode_for(&response.object);
+            response.excerpt_source = ExcerptSource::Asked(Box::new(merged));
+            return GetAction::FetchExcerpt { query, merged: encoded };
+        }
+        if self.is_fetching_excerpt() { GetAction::Wait } else { self.fetch_values(missing) }
+    }
+
+    /// Returns `true` if the first request for an excerpt need not wait for the pending fetches, which were hedged.
+    fn can_fetch_excerpt(&self) -> bool {
+        let merged = self.merged();
+        let has_missing = |node| merged.missing().iter().all(|dot| self.has_received(node, *dot));
+        !self.is_fetching_excerpt() && self.best_excerpt_source(&merged).is_some_and(has_missing)
+    }
+
+    /// Returns the unasked owner that lacks the fewest bytes of `merged`. Those bytes are transferred twice, so there is
+    /// none if fetching all missing values is cheaper.
+    fn best_excerpt_source(&self, merged: &PartialObject) -> Option<NodeId> {
+        self.projection.as_ref()?;
+        let suitable = self.responses().filter(|(participant, response)| {
+            matches!(response.excerpt_source, ExcerptSource::Unasked)
+                && response.ineligible.is_none()
+                && self.is_owner(participant.node)
+        });
+        let (bytes, node) = suitable
+            .map(|(participant, response)| {
+                (merged.layer_bytes(|dot| !response.object.has_received(dot)), participant.node)
+            })
+            .min()?;
+        (2 * bytes < merged.layer_bytes(|dot| merged.missing().contains(&dot))).then_some(node)
     }
 
     /// Tells the read coordinator to wait if a large value that the replies so far omitted may still arrive
@@ -787,10 +903,8 @@ impl GetFsm {
         self.objects().all(PartialObject::is_complete) || self.merged().is_complete()
     }
 
-    /// Returns the requests that fetch each value a quorum read still lacks, from one replica that omitted it
-    /// and has not been asked for it.
-    fn value_queries(&mut self) -> Vec<DotQuery> {
-        let mut missing = self.merged().missing().to_vec();
+    /// Fetches each of the `missing` values from one replica that omitted it and has not been asked for it.
+    fn fetch_values(&mut self, mut missing: Vec<Dot>) -> GetAction {
         let mut queries = Vec::new();
         for participant in &mut self.tracker.participants {
             let Some(ResponseState::Ok(response)) = &mut participant.response else { continue };
@@ -804,12 +918,16 @@ impl GetFsm {
                 queries.push(DotQuery { node: participant.node, dots });
             }
         }
-        queries
+        if queries.is_empty() { GetAction::Wait } else { GetAction::FetchValues(queries) }
     }
 
-    /// Returns `true` if a quorum read is still fetching a value that the replicas' first replies omitted.
+    /// Returns `true` if a quorum read is still fetching an excerpt, or a value that the replicas' first replies omitted.
     fn is_fetching(&self) -> bool {
-        self.responses().any(|(_, response)| response.pending_fetches > 0)
+        self.responses().any(|(_, response)| response.pending_fetches > 0) || self.is_fetching_excerpt()
+    }
+
+    fn is_fetching_excerpt(&self) -> bool {
+        self.responses().any(|(_, response)| matches!(response.excerpt_source, ExcerptSource::Asked(_)))
     }
 }
 

@@ -16,6 +16,9 @@ pub trait Caller {
     /// Returns the clock of [`now_ms`](Self::now_ms), for a reply that is computed later.
     fn clock(&self) -> Clock;
 
+    /// Returns the seed for a read of random members. A script that runs again gets the same seeds.
+    fn next_sample_seed(&mut self) -> u64;
+
     /// Counts a command that exceeds a size limit.
     fn count_too_large(&self);
 

@@ -3,9 +3,8 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use gramme_object::{Collection, Command, CommandError, Float, Key, ValueView, parse_integer};
+use gramme_object::{Collection, Command, CommandError, Float, Page, Selector, ValueView, parse_integer};
 use gramme_resp::Reply;
-use rand::RngExt;
 
 use crate::args::Args;
 use crate::derived::{Derived, Effect};
@@ -20,17 +19,13 @@ const MAX_RANDOM_MEMBERS: i64 = 1 << 16;
 /// The maximum size of a set of integers that Redis keeps in numeric order (`set-max-intset-entries`).
 const MAX_INTSET_MEMBERS: usize = 512;
 
-fn read_hash(key: Key, render: impl Fn(&Collection) -> Reply + Send + 'static) -> Plan {
-    let query = Query::whole(move |entry| match entry.map(|entry| &entry.value) {
+/// Computes a reply from the hash that a read has returned. An absent key is an empty hash.
+fn render_hash(entry: Option<&Entry>, render: impl Fn(&Collection) -> Reply) -> Outcome {
+    match entry.map(|entry| &entry.value) {
         None => Ok(render(&Collection::default())),
         Some(ValueView::Hash(hash)) => Ok(render(hash)),
         Some(_) => Err(wrong_type()),
-    });
-    Plan::read(key, query)
-}
-
-fn read_set(key: Key, render: impl Fn(&Collection) -> Reply + Send + 'static) -> Plan {
-    Plan::read(key, Query::whole(move |entry| render_set(entry, &render)))
+    }
 }
 
 /// Computes a reply from the set that a read has returned. An absent key is an empty set.
@@ -44,7 +39,7 @@ pub(crate) fn render_set(entry: Option<&Entry>, render: impl Fn(&Collection) -> 
 
 /// Builds the execution plan of a Redis command whose reply `render` computes from a whole hash.
 pub(crate) fn query_hash(args: &mut Args<'_>, render: fn(&Collection) -> Reply) -> Outcome<Plan> {
-    Ok(read_hash(args.key()?, render))
+    Ok(Plan::read(args.key()?, Query::whole(move |entry| render_hash(entry, render))))
 }
 
 /// Converts each element to a bulk string.
@@ -59,7 +54,8 @@ pub(crate) fn hgetall(hash: &Collection) -> Reply {
 }
 
 pub(crate) fn smembers(args: &mut Args<'_>) -> Outcome<Plan> {
-    Ok(read_set(args.key()?, |set| Reply::Set(bulks(in_redis_order(set.names())))))
+    let render = |set: &Collection| Reply::Set(bulks(in_redis_order(set.names())));
+    Ok(Plan::read(args.key()?, Query::whole(move |entry| render_set(entry, render))))
 }
 
 /// Sorts all members of a small set of integers numerically, as Redis does. Keeps the order of other sets.
@@ -134,37 +130,53 @@ pub(crate) fn spop(args: &mut Args<'_>) -> Outcome<Plan> {
     Ok(Plan::write(key, Command::PopMembers { count, seed }, render))
 }
 
-/// Builds a scan reply with cursor 0. A hash or set is always read completely, so the first page is also the
-/// last.
-pub(crate) fn only_page(items: Vec<Reply>) -> Reply {
-    Reply::Array(vec![Reply::bulk("0"), Reply::Array(items)])
+pub(crate) fn scan_reply(next_cursor: u64, items: Vec<Reply>) -> Reply {
+    Reply::Array(vec![Reply::bulk(next_cursor.to_string()), Reply::Array(items)])
+}
+
+/// Returns a page of `collection`, the value in `entry`.
+///
+/// If each page needs the whole value, a scan takes only a few, so that its time is not quadratic.
+fn scan_page(entry: Option<&Entry>, collection: &Collection, cursor: u64, count: usize) -> Page {
+    const MAX_WHOLE_FETCHES: usize = 8;
+    let is_costly = entry.is_some_and(|entry| entry.is_fetched_whole);
+    let min_count = if is_costly { collection.len().div_ceil(MAX_WHOLE_FETCHES) } else { 0 };
+    collection.page(cursor, count.max(min_count))
 }
 
 pub(crate) fn hscan(args: &mut Args<'_>) -> Outcome<Plan> {
     let key = args.key()?;
-    let ScanOptions { pattern, has_values, .. } = args.scan()?.1;
-    Ok(read_hash(key, move |hash| {
+    let (cursor, ScanOptions { pattern, count, has_values, .. }) = args.scan()?;
+    let render = move |Page { fields, next_cursor }| {
         let matches = pattern.matcher();
-        let fields = hash.fields().filter(|(field, _)| matches(field));
-        only_page(bulks(
-            fields.flat_map(|(field, value)| [Some(field), has_values.then_some(value)]).flatten(),
-        ))
-    }))
+        let fields = fields.into_iter().filter(|(field, _)| matches(field));
+        let items = fields.flat_map(|(field, value)| [Some(field), has_values.then_some(value)]).flatten();
+        scan_reply(next_cursor, bulks(items))
+    };
+    let selector = Selector::Page { cursor, count: count as u64 };
+    Ok(Plan::read(
+        key,
+        Query::selected(selector, move |entry| {
+            render_hash(entry, |hash| render(scan_page(entry, hash, cursor, count)))
+        }),
+    ))
 }
 
 pub(crate) fn hrandfield(args: &mut Args<'_>) -> Outcome<Plan> {
     let key = args.key()?;
     let (count, has_values) = parse_sample(args, "withvalues")?;
-    Ok(read_hash(key, move |hash| {
-        let mut names =
-            sample(hash.len(), count.unwrap_or(1)).into_iter().filter_map(|index| hash.name_at(index));
+    let seed = args.session.next_sample_seed();
+    let render = move |hash: &Collection| {
+        let mut names = hash.sample(count.unwrap_or(1), seed);
         let with_value = |name: Bytes| (Reply::BulkString(name.clone()), Reply::from(hash.get(&name)));
         match count {
             None => names.next().into(),
             Some(_) if has_values => Reply::Pairs(names.map(with_value).collect()),
             Some(_) => Reply::Array(bulks(names)),
         }
-    }))
+    };
+    let selector = Selector::Sample { count: count.unwrap_or(1), seed };
+    Ok(Plan::read(key, Query::selected(selector, move |entry| render_hash(entry, render))))
 }
 
 /// Parses `FIELDS` and the number of fields that follow, each of which has `width` arguments.
@@ -202,8 +214,7 @@ pub(crate) fn hsetex(args: &mut Args<'_>) -> Outcome<Derived> {
     parse_fields(args, 2)?;
     let fields: Vec<(Bytes, Bytes)> =
         std::iter::from_fn(|| args.arguments.next().zip(args.arguments.next())).collect();
-    let names: Vec<Bytes> = fields.iter().map(|(name, _)| name.clone()).collect();
-    Ok(Derived::update(key, names, move |entry| {
+    Ok(Derived::update(key, move |entry| {
         for (name, _) in &fields {
             let exists = Lookup::HasField.reply(entry.map(|entry| &entry.value), name)?;
             if must_exist.is_some_and(|wanted| exists != Reply::from(wanted)) {
@@ -218,7 +229,7 @@ pub(crate) fn hgetdel(args: &mut Args<'_>) -> Outcome<Derived> {
     let key = args.key()?;
     parse_fields(args, 1)?;
     let names = args.rest();
-    Ok(Derived::update(key, names.clone(), move |entry| {
+    Ok(Derived::update(key, move |entry| {
         let hash = entry.map(|entry| &entry.value);
         let mut removed = BTreeSet::new();
         let values =
@@ -236,11 +247,19 @@ pub(crate) fn smove(args: &mut Args<'_>) -> Outcome<Plan> {
 
 pub(crate) fn sscan(args: &mut Args<'_>) -> Outcome<Plan> {
     let key = args.key()?;
-    let pattern = args.scan()?.1.pattern;
-    Ok(read_set(key, move |set| {
+    let (cursor, ScanOptions { pattern, count, .. }) = args.scan()?;
+    let render = move |Page { fields, next_cursor }| {
         let matches = pattern.matcher();
-        only_page(bulks(in_redis_order(set.names()).filter(|member| matches(member))))
-    }))
+        let members = in_redis_order(fields.into_iter().map(|(member, _)| member));
+        scan_reply(next_cursor, bulks(members.filter(|member| matches(member))))
+    };
+    let selector = Selector::Page { cursor, count: count as u64 };
+    Ok(Plan::read(
+        key,
+        Query::selected(selector, move |entry| {
+            render_set(entry, |set| render(scan_page(entry, set, cursor, count)))
+        }),
+    ))
 }
 
 pub(crate) fn srandmember(args: &mut Args<'_>) -> Outcome<Plan> {
@@ -250,11 +269,13 @@ pub(crate) fn srandmember(args: &mut Args<'_>) -> Outcome<Plan> {
         _ => return Err(syntax()),
     };
     check_sample_size(args, count)?;
-    Ok(read_set(key, move |set| {
-        let mut members =
-            sample(set.len(), count.unwrap_or(1)).into_iter().filter_map(|index| set.name_at(index));
+    let seed = args.session.next_sample_seed();
+    let render = move |set: &Collection| {
+        let mut members = set.sample(count.unwrap_or(1), seed);
         if count.is_some() { Reply::Array(bulks(members)) } else { members.next().into() }
-    }))
+    };
+    let selector = Selector::Sample { count: count.unwrap_or(1), seed };
+    Ok(Plan::read(key, Query::selected(selector, move |entry| render_set(entry, render))))
 }
 
 /// Parses the count of `HRANDFIELD` or `ZRANDMEMBER`, and whether `option` follows it.
@@ -279,16 +300,6 @@ fn check_sample_size(args: &Args<'_>, count: Option<i64>) -> Outcome<()> {
         return Err(too_large(args.session, text));
     }
     Ok(())
-}
-
-/// Chooses up to `count` distinct indexes below `len`. A negative count allows repetition.
-pub(crate) fn sample(len: usize, count: i64) -> Vec<usize> {
-    let rng = &mut rand::rng();
-    match count {
-        _ if len == 0 => Vec::new(),
-        ..0 => (count..0).map(|_| rng.random_range(0..len)).collect(),
-        _ => rand::seq::index::sample(rng, len, len.min(count as usize)).into_vec(),
-    }
 }
 
 #[cfg(test)]

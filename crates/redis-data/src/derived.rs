@@ -1,4 +1,4 @@
-//! Commands that compute a result from the whole values of one or more keys, and may store it in one key.
+//! Commands that compute a result from the values of one or more keys, and may store it in one key.
 //!
 //! Such a command is described once, and runs in the way that its keys allow. On a single key, it is an ordinary read,
 //! or runs atomically at the key's coordinator. Otherwise, the client's node reads each source and then writes the
@@ -6,7 +6,6 @@
 
 use std::collections::BTreeSet;
 
-use bytes::Bytes;
 use gramme_object::{Command, Expiry, Key, Projection, Value};
 use gramme_resp::Reply;
 
@@ -29,7 +28,7 @@ pub struct Derived {
     pub sources: Vec<Key>,
     /// The key that the command may write.
     pub destination: Option<Key>,
-    /// The part of its only key that the command needs, or `None` if it needs whole values.
+    /// The part of each source that the command needs, or `None` for the whole value.
     pub projection: Option<Projection>,
     compute: Box<Compute>,
 }
@@ -78,16 +77,15 @@ impl Derived {
         Ok(Self { sources, destination, projection: None, compute: Box::new(compute) })
     }
 
-    /// Creates a command that reads and writes one key. Of a collection, `compute` may use only the entries `names`.
+    /// Creates a command that reads and writes one key.
     pub(crate) fn update(
         key: Key,
-        names: Vec<Bytes>,
         compute: impl Fn(Option<&Entry>) -> Outcome<Effect> + Send + Sync + 'static,
     ) -> Self {
         Self {
             sources: vec![key.clone()],
             destination: Some(key),
-            projection: Some(Projection { names, needs_length: false }),
+            projection: None,
             compute: Box::new(move |entries: Sources<'_>| compute(entries[0])),
         }
     }
@@ -102,13 +100,13 @@ impl Derived {
         self.keys().next().filter(|first| self.keys().all(|key| key == *first))
     }
 
-    /// Computes the effect from the whole value of each source.
+    /// Computes the effect from the whole value of each source, or its excerpt for [`Self::projection`].
     pub fn run(&self, entries: &[Option<&Entry>]) -> Outcome<Effect> {
         debug_assert_eq!(entries.len(), self.sources.len());
         (self.compute)(entries)
     }
 
-    /// Computes the effect of a command on [one key](Self::only_key) from that key's value or its projection.
+    /// Computes the effect of a command on [one key](Self::only_key) from that key's value.
     pub fn run_on_one(&self, entry: Option<&Entry>) -> Outcome<Effect> {
         debug_assert!(self.only_key().is_some());
         self.run(&vec![entry; self.sources.len()])
@@ -123,6 +121,7 @@ impl Derived {
 
 #[cfg(test)]
 mod tests {
+    use bytes::Bytes;
     use gramme_object::{Content, ValueView};
 
     use super::*;
@@ -137,20 +136,12 @@ mod tests {
         (spec.3)(&mut Args { session, name, arguments: words.into_iter() }).expect("the command is valid")
     }
 
-    #[test]
-    fn hgetdel_reads_only_named_fields() {
-        let names = vec![Bytes::from("a"), Bytes::from("b")];
-        assert_eq!(
-            plan("hgetdel", "h fields 2 a b").projection,
-            Some(Projection { names, needs_length: false })
-        );
-    }
-
     /// A pass over the result for each source would take many minutes.
     #[test]
     fn bitop_does_no_work_for_absent_sources() {
         let string = |byte: u8| Content::from_body(&vec![byte; 1 << 20]);
-        let large = Entry { value: ValueView::String(string(7)), expires: None, bytes: 0 };
+        let large =
+            Entry { value: ValueView::String(string(7)), expires: None, bytes: 0, is_fetched_whole: true };
         let names: Vec<String> = (0..20_000_u32).map(|number| number.to_string()).collect();
         let mut entries = vec![None; names.len()];
         entries[0] = Some(&large);

@@ -110,6 +110,7 @@ impl Action {
 }
 
 /// The value and expiry of an existing key. After a read with a projection, the value may be an excerpt.
+#[derive(Clone)]
 pub struct Entry {
     pub value: ValueView,
     /// The key's expiry as Unix time in milliseconds.
@@ -117,19 +118,35 @@ pub struct Entry {
     /// The stored size of the value in bytes. A reply that references any part of the value keeps all of it
     /// in memory.
     pub bytes: usize,
+    /// Whether a get has fetched the whole value, which takes O(n) time for a collection.
+    pub is_fetched_whole: bool,
 }
 
 impl Entry {
     /// Returns the value and expiry in the result of a get, or `None` if the key is absent.
     pub fn from_object(object: &VisibleObject) -> Option<Self> {
-        object.siblings().find_map(|sibling| {
-            let content = sibling.content?;
-            Some(Self {
-                value: content.view(),
-                expires: sibling.expires_at_ms,
-                bytes: content.as_bytes().len(),
-            })
+        Some(Self {
+            value: object.views().next()?,
+            expires: object.next_expiry(),
+            bytes: object.size(),
+            is_fetched_whole: !object.is_excerpt(),
         })
+    }
+
+    /// Returns the size of a collection in bytes, or 0 for a string.
+    pub const fn collection_bytes(&self) -> usize {
+        if matches!(self.value, ValueView::String(_)) { 0 } else { self.bytes }
+    }
+}
+
+/// Estimates the size of the members in a reply in O(1) time, without their strings, which are cheap to copy.
+pub fn member_bytes(reply: &Reply) -> usize {
+    match reply {
+        // The members of a scan or of `ZMPOP` follow a cursor or a name.
+        Reply::Array(items) if items.len() == 2 => member_bytes(&items[1]),
+        Reply::Array(items) | Reply::Set(items) => size_of_val(items.as_slice()),
+        Reply::Map(pairs) | Reply::Pairs(pairs) => size_of_val(pairs.as_slice()),
+        _ => 0,
     }
 }
 
@@ -161,6 +178,17 @@ impl Plan {
 }
 
 impl Fold {
+    /// Estimates the size of the collections that [`Self::apply`] visits, in bytes.
+    pub fn collection_bytes(&self, replies: &[Reply]) -> usize {
+        let bytes = |reply: &Reply| {
+            if let Reply::Encoded(encoded) = reply { encoded.len() } else { member_bytes(reply) }
+        };
+        match self {
+            Self::First | Self::Sum | Self::Array => 0,
+            Self::Sets(_) | Self::Popped(_) => replies.iter().map(bytes).sum(),
+        }
+    }
+
     /// Combines the replies of a Redis command's single-key operations into one reply: the first, their sum,
     /// an array or the result of a set operation. If any step failed, returns the first error.
     ///

@@ -2,20 +2,22 @@
 //!
 //! Merging and sending a large collection takes O(n) time, which a read of one field must not. Such a read declares a
 //! [`Projection`], and runs on an excerpt of the collection. An excerpt gives wrong answers about everything outside
-//! its projection, so a command never declares one itself. It chooses a kind of [`Query`], which determines both the
-//! projection and what the command can see.
+//! its projection, so a command chooses a kind of [`Query`], which determines both the projection and what the command
+//! can see. Only a read that depends on the order passes its own [`Selector`].
 
 use bytes::Bytes;
-use gramme_object::{CrdtWrite, Projection, ValueView};
+use gramme_object::{Projection, Selector, ValueView};
 use gramme_resp::Reply;
 
 use crate::args::Args;
 use crate::error::{Outcome, wrong_type};
 use crate::plan::{Entry, Plan};
-use crate::sorted::{Selection, score_reply};
+use crate::sorted::score_reply;
 
 /// The maximum number of names in a projection. Reads of more names use the whole value.
 const MAX_PROJECTED_NAMES: usize = 256;
+/// The maximum number of selectors in a projection. No excerpt has room for more.
+const MAX_SELECTORS: usize = 128;
 /// The maximum total length of the names in a projection, in bytes. Each replica that is read receives them.
 const MAX_PROJECTED_BYTES: usize = 16 << 10;
 
@@ -27,9 +29,10 @@ type SummaryFn = dyn Fn(Option<Summary<'_>>) -> Outcome + Send;
 
 enum Kind {
     Whole(Box<WholeFn>),
-    Range(Box<Selection>),
+    Selected(Box<Selector>, Box<WholeFn>),
     Summary(Box<SummaryFn>),
     Length(CollectionType),
+    Size { name_bytes: usize },
     One(Lookup, Bytes),
     Many(Lookup, Vec<Bytes>),
 }
@@ -148,15 +151,17 @@ impl Query {
         Self(Kind::Summary(Box::new(reply)))
     }
 
-    /// Creates a query for a range of a sorted set.
-    pub(crate) fn range(selection: Selection) -> Self {
-        Self(Kind::Range(Box::new(selection)))
+    /// Creates a query for the size of a key's value in bytes, plus `name_bytes`.
+    pub const fn size(name_bytes: usize) -> Self {
+        Self(Kind::Size { name_bytes })
     }
 
-    /// Computes the reply from the index of a script's private copy, or returns `None` if it needs [`Self::run`].
-    pub fn run_indexed(&self, copy: &mut CrdtWrite) -> Option<Reply> {
-        let Kind::Range(selection) = &self.0 else { return None };
-        selection.indexed_reply(copy)
+    /// Creates a query whose `reply` uses only the length of a collection, and the method that `selector` describes.
+    pub(crate) fn selected(
+        selector: Selector,
+        reply: impl Fn(Option<&Entry>) -> Outcome + Send + 'static,
+    ) -> Self {
+        Self(Kind::Selected(Box::new(selector), Box::new(reply)))
     }
 
     /// Computes the reply, which is an error if the key has the wrong type. A query can run any number of times.
@@ -165,10 +170,12 @@ impl Query {
     pub fn run(&self, entry: Option<&Entry>) -> Reply {
         let value = entry.map(|entry| &entry.value);
         let (Ok(reply) | Err(reply)) = match &self.0 {
-            Kind::Whole(reply) => reply(entry),
-            Kind::Range(selection) => selection.reply(entry),
+            Kind::Whole(reply) | Kind::Selected(_, reply) => reply(entry),
             Kind::Summary(reply) => reply(entry.map(Summary)),
             Kind::Length(expected) => expected.length_reply(value),
+            Kind::Size { name_bytes } => Ok(entry.map_or(Reply::Null, |entry| {
+                Reply::from(*name_bytes + entry.value.live_bytes().unwrap_or(entry.bytes))
+            })),
             Kind::One(lookup, name) => lookup.reply(value, name),
             Kind::Many(lookup, names) => names
                 .iter()
@@ -180,15 +187,26 @@ impl Query {
     }
 }
 
+/// Returns the projection for one selector, or `None` if its names are too long.
+pub(crate) fn projection_of_selector(selector: Selector) -> Option<Projection> {
+    (selector.size() <= MAX_PROJECTED_BYTES)
+        .then(|| Projection { selectors: vec![selector], ..Projection::default() })
+}
+
 /// Returns the part of a key's value that answers all `queries`, or `None` if they need the whole value.
 ///
-/// Allocates only if a query names a field or member.
+/// Allocates only if a query names or selects a field or member.
 pub fn projection<'a>(queries: impl IntoIterator<Item = &'a Query>) -> Option<Projection> {
     let mut projection = Projection::default();
     for query in queries {
         let names: &[Bytes] = match &query.0 {
-            Kind::Whole(_) | Kind::Range(_) => return None,
-            Kind::Summary(_) | Kind::Length(_) => &[],
+            Kind::Selected(selector, _) if projection.selectors.contains(selector) => &[],
+            Kind::Selected(selector, _) if projection.selectors.len() < MAX_SELECTORS => {
+                projection.selectors.push(Selector::clone(selector));
+                &[]
+            }
+            Kind::Whole(_) | Kind::Selected(..) => return None,
+            Kind::Summary(_) | Kind::Length(_) | Kind::Size { .. } => &[],
             Kind::One(_, name) => std::slice::from_ref(name),
             Kind::Many(_, names) => names,
         };
@@ -196,11 +214,13 @@ pub fn projection<'a>(queries: impl IntoIterator<Item = &'a Query>) -> Option<Pr
             return None;
         }
         projection.names.extend_from_slice(names);
-        projection.needs_length |= matches!(query.0, Kind::Length(_));
+        projection.needs_length |= matches!(query.0, Kind::Length(_) | Kind::Size { .. });
     }
     projection.names.sort_unstable();
     projection.names.dedup();
-    (projection.names.iter().map(Bytes::len).sum::<usize>() <= MAX_PROJECTED_BYTES).then_some(projection)
+    let sizes =
+        projection.names.iter().map(Bytes::len).chain(projection.selectors.iter().map(Selector::size));
+    (sizes.sum::<usize>() <= MAX_PROJECTED_BYTES).then_some(projection)
 }
 
 #[cfg(test)]
@@ -225,6 +245,10 @@ pub(crate) mod tests {
 
         fn clock(&self) -> Clock {
             Box::new(|| 0)
+        }
+
+        fn next_sample_seed(&mut self) -> u64 {
+            rand::random()
         }
 
         fn count_too_large(&self) {}
@@ -255,17 +279,22 @@ pub(crate) mod tests {
         let summaries = "get k, mget k, strlen k, getrange k 0 1, type k, exists k, ttl k";
         assert_eq!(projection_of(summaries), Some(Projection::default()));
         for length in ["hlen k, get k", "scard k", "zcard k"] {
-            assert_eq!(projection_of(length), Some(Projection { names: Vec::new(), needs_length: true }));
+            assert_eq!(
+                projection_of(length),
+                Some(Projection { needs_length: true, ..Projection::default() })
+            );
         }
         let lookups = "hget k h, hmget k g h, hexists k f, hstrlen k e, sismember k d, smismember k c, zscore k b, \
                        zmscore k a b";
         let names = ["a", "b", "c", "d", "e", "f", "g", "h"].map(Bytes::from).to_vec();
-        assert_eq!(projection_of(lookups), Some(Projection { names, needs_length: false }));
+        assert_eq!(projection_of(lookups), Some(Projection { names, ..Projection::default() }));
+        let ordered = "zrank k a, zcount k 0 1, zrange k 0 9, zrandmember k, srandmember k, hrandfield k, hscan k 0, sscan k 1";
+        assert_eq!(projection_of(ordered).map(|projection| projection.selectors.len()), Some(8));
     }
 
     #[test]
     fn other_reads_and_large_projections_need_the_whole_value() {
-        for other in ["hgetall k", "hkeys k", "srandmember k", "sinter k", "zrank k a", "zcount k 0 1"] {
+        for other in ["hgetall k", "hkeys k", "sinter k", "zscan k 0"] {
             assert_eq!(projection_of(&format!("hget k a, {other}")), None, "{other}");
         }
         let most = format!("hmget k{}", " a".repeat(MAX_PROJECTED_NAMES));

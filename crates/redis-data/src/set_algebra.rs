@@ -2,7 +2,6 @@
 //!
 //! Different keys have different owners, so each set is read separately, as by `SMEMBERS`, and this node combines
 //! the replies. The memory for them is reserved as for any other reply, and the result is no larger than their sum.
-//! Combining the replies does not yield, so only that memory limit bounds how long it blocks the worker thread.
 
 use std::collections::BTreeSet;
 

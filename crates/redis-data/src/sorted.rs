@@ -4,17 +4,17 @@
 
 use bytes::Bytes;
 use gramme_object::{
-    Command, CrdtWrite, Key, MemberRange, NameBound, Score, ScoreBound, ScoreCondition, SortedSet, Value,
+    Command, Key, MemberRange, NameBound, Score, ScoreBound, ScoreCondition, Selector, SortedSet, Value,
     ValueView, parse_integer,
 };
 use gramme_resp::Reply;
 
 use crate::args::Args;
-use crate::collections::{bulks, only_page, parse_sample, pop_count, sample};
+use crate::collections::{bulks, parse_sample, pop_count, scan_reply};
 use crate::derived::{Derived, Effect};
 use crate::error::{Outcome, arity, error, not_a_float, not_an_integer, syntax, wrong_type};
 use crate::plan::{Entry, Fold, Plan, Render, passthrough};
-use crate::query::Query;
+use crate::query::{Query, projection_of_selector};
 use crate::set_algebra::key_count;
 
 /// The meaning of the two bounds of a range.
@@ -99,8 +99,8 @@ pub(crate) fn members_reply(members: Vec<(Bytes, Score)>, has_scores: bool) -> R
     }
 }
 
-fn read(key: Key, render: impl Fn(&SortedSet) -> Reply + Send + 'static) -> Plan {
-    Plan::read(key, Query::whole(move |entry| with_set(entry, &render)))
+fn read(key: Key, selector: Selector, render: impl Fn(&SortedSet) -> Reply + Send + 'static) -> Plan {
+    Plan::read(key, Query::selected(selector, move |entry| with_set(entry, &render)))
 }
 
 /// Calls `compute` with the sorted set that a read has returned. An absent key is an empty set.
@@ -157,7 +157,8 @@ pub(crate) fn zadd(args: &mut Args<'_>, is_increment: bool) -> Outcome<Plan> {
 pub(crate) fn zcount(args: &mut Args<'_>, by: RangeBy) -> Outcome<Plan> {
     let key = args.key()?;
     let range = by.parse(&args.bytes()?, &args.bytes()?)?;
-    Ok(read(key, move |set| set.count(&range).into()))
+    let selector = Selector::Range { range: range.clone(), is_reversed: false, offset: 0, limit: 0 };
+    Ok(read(key, selector, move |set| set.count(&range).into()))
 }
 
 /// Plans `ZREMRANGEBYRANK`, `ZREMRANGEBYSCORE` or `ZREMRANGEBYLEX`.
@@ -176,7 +177,7 @@ pub(crate) fn zrank(args: &mut Args<'_>, is_reversed: bool) -> Outcome<Plan> {
         Some(word) if word.lower != "withscore" => return Err(syntax()),
         word => word.is_some(),
     };
-    Ok(read(key, move |set| {
+    Ok(read(key, Selector::Rank(member.clone()), move |set| {
         let Some((rank, score)) = set.rank(&member) else {
             return if has_score { Reply::NullArray } else { Reply::Null };
         };
@@ -189,21 +190,26 @@ pub(crate) fn zrank(args: &mut Args<'_>, is_reversed: bool) -> Outcome<Plan> {
 pub(crate) fn zrange(args: &mut Args<'_>, fixed: Option<(RangeBy, bool)>) -> Outcome<Plan> {
     let key = args.key()?;
     let selection = parse_selection(args, fixed)?;
-    Ok(Plan::read(key, Query::range(selection)))
+    Ok(read(key, selection.selector(), move |set| {
+        members_reply(selection.members(set), selection.has_scores)
+    }))
 }
 
 pub(crate) fn zrangestore(args: &mut Args<'_>) -> Outcome<Derived> {
     let destination = args.key()?;
     let source = args.key()?;
     let selection = parse_selection(args, None)?;
-    Derived::new(args, Some(destination), vec![source], move |entries| {
+    let projection = projection_of_selector(selection.selector());
+    let mut derived = Derived::new(args, Some(destination), vec![source], move |entries| {
         let members = with_set(entries[0], |set| selection.members(set))?;
         Ok(Effect::store(members.len(), Value::SortedSet(members.into_iter().collect())))
-    })
+    })?;
+    derived.projection = projection;
+    Ok(derived)
 }
 
 /// The range and the options of `ZRANGE`.
-pub(crate) struct Selection {
+struct Selection {
     range: MemberRange,
     is_reversed: bool,
     offset: usize,
@@ -216,13 +222,9 @@ impl Selection {
         set.select(&self.range, self.is_reversed, self.offset, self.limit)
     }
 
-    pub(crate) fn reply(&self, entry: Option<&Entry>) -> Outcome {
-        with_set(entry, |set| members_reply(self.members(set), self.has_scores))
-    }
-
-    pub(crate) fn indexed_reply(&self, copy: &mut CrdtWrite) -> Option<Reply> {
-        let members = copy.select_indexed(&self.range, self.is_reversed, self.offset, self.limit)?;
-        Some(members_reply(members, self.has_scores))
+    fn selector(&self) -> Selector {
+        let Self { ref range, is_reversed, offset, limit, .. } = *self;
+        Selector::Range { range: range.clone(), is_reversed, offset: offset as u64, limit: limit as u64 }
     }
 }
 
@@ -307,20 +309,22 @@ pub(crate) fn zscan(args: &mut Args<'_>) -> Outcome<Plan> {
         Reply::Double(text) => Reply::bulk(text),
         other => other,
     };
-    Ok(read(key, move |set| {
+    // Scores change, so their order gives no stable cursor, and a name does not fit in one.
+    let render = move |set: &SortedSet| {
         let members = set.select(&MemberRange::ALL, false, 0, usize::MAX).into_iter();
         let matches = pattern.matcher();
         let members = members.filter(|(name, _)| matches(name));
-        only_page(members.flat_map(|(name, score)| [Reply::BulkString(name), text(score)]).collect())
-    }))
+        scan_reply(0, members.flat_map(|(name, score)| [Reply::BulkString(name), text(score)]).collect())
+    };
+    Ok(Plan::read(key, Query::whole(move |entry| with_set(entry, &render))))
 }
 
 pub(crate) fn zrandmember(args: &mut Args<'_>) -> Outcome<Plan> {
     let key = args.key()?;
     let (count, has_scores) = parse_sample(args, "withscores")?;
-    Ok(read(key, move |set| {
-        let mut members =
-            sample(set.len(), count.unwrap_or(1)).into_iter().filter_map(|index| set.member_at(index));
+    let seed = args.session.next_sample_seed();
+    Ok(read(key, Selector::Sample { count: count.unwrap_or(1), seed }, move |set| {
+        let mut members = set.sample(count.unwrap_or(1), seed);
         match count {
             Some(_) => members_reply(members.collect(), has_scores),
             None => members.next().map(|(name, _)| name).into(),

@@ -159,7 +159,7 @@ pub(crate) fn delex(args: &mut Args<'_>) -> Outcome<Derived> {
         }
         _ => return Err(syntax()),
     };
-    Ok(Derived::update(key, Vec::new(), move |entry| {
+    Ok(Derived::update(key, move |entry| {
         if let Some((wants_equal, value)) = &condition
             && string_of(entry)?.is_none_or(|string| (string == *value) != *wants_equal)
         {

@@ -24,7 +24,7 @@ use gramme_api::Role;
 use gramme_connections::registry::{CONNECTION_BYTES, ConnectionPermit, Credential};
 use gramme_connections::reservation::Reservation;
 use gramme_connections::sockets::{Stream, WRITE_TIMEOUT};
-use gramme_connections::turns;
+use gramme_connections::{offload, turns};
 use gramme_object::limits::MAX_OBJECT_BYTES;
 use gramme_object::parse_integer;
 use gramme_pubsub::CloseReason;
@@ -39,7 +39,7 @@ use crate::error::{Outcome, error, exceeds_memory_limit, forbid_retry, out_of_me
 use crate::executor::{BatchState, Executor, Scope};
 use crate::listing::ClientInput;
 use crate::memory::{ReplyMemory, RequestMemory, max_unit_bytes};
-use crate::plan::{Plan, Step};
+use crate::plan::{Plan, Step, member_bytes};
 use crate::recent_writes::RecentWrites;
 use crate::session::{DATABASES, KeyTypes, Multi, Session};
 use crate::table::CommandSpec;
@@ -447,7 +447,9 @@ impl Connection {
         self.trace.finish(&self.session, started_at, self.batch_state.slowest.take(), barrier);
         self.recent_writes.end_batch();
         self.memory.shrink_to_fit();
-        Ok(encode(finished, is_split || self.batch_state.has_written))
+        let may_have_written = is_split || self.batch_state.has_written;
+        let bytes = largest_collection(&finished);
+        Ok(self.session.handle.shared.offload.run(bytes, move || encode(finished, may_have_written)).await)
     }
 
     /// If the batch holds more than `kept_bytes`, sends the `finished` replies, releases the excess and returns `true`.
@@ -460,7 +462,9 @@ impl Connection {
         if self.memory.bytes() <= kept_bytes + self.input_bytes {
             return Ok(false);
         }
-        let out = encode(std::mem::take(finished), true);
+        let replies = std::mem::take(finished);
+        let bytes = largest_collection(&replies);
+        let out = self.session.handle.shared.offload.run(bytes, move || encode(replies, true)).await;
         self.send(stream, &out).await?;
         // Shrinking cannot fail.
         let _ = self.memory.try_resize(kept_bytes + self.input_bytes);
@@ -545,7 +549,13 @@ impl Connection {
                     ))
                     .await;
                 }
-                fold.apply(steps.into_iter().map(Step::into_reply).collect())
+                let replies: Vec<Reply> = steps.into_iter().map(Step::into_reply).collect();
+                match offload::is_large(fold.collection_bytes(&replies)) {
+                    true => {
+                        Box::pin(self.session.handle.shared.offload.spawn(move || fold.apply(replies))).await
+                    }
+                    false => fold.apply(replies),
+                }
             }
             Plan::PubSub(command) => {
                 Box::pin(command.run(&mut self.session, &mut self.batch_state, &mut self.memory)).await
@@ -685,6 +695,11 @@ async fn plan_command(
     };
     memory.admit(&plan, arguments)?;
     Ok(Work::Command(plan))
+}
+
+/// Returns the size of the largest collection in `replies`, in bytes. Many small ones must not wait behind large work.
+fn largest_collection(replies: &[(Reply, Version)]) -> usize {
+    replies.iter().map(|(reply, _)| member_bytes(reply)).max().unwrap_or(0)
 }
 
 /// Encodes replies. If `may_have_written` is set, their errors do not allow the client to retry.

@@ -31,7 +31,7 @@ pub(crate) fn plan_derived(session: &Session, derived: Derived, words: Vec<Bytes
             };
             Plan::Steps(vec![script_step(key, script, None)], Fold::First)
         }
-        Some(_) | None => BarrierCommand::Derive(derived).into(),
+        Some(_) | None => BarrierCommand::Derive(derived.into()).into(),
     }
 }
 

@@ -171,9 +171,7 @@ pub(crate) fn memory(args: &mut Args<'_>) -> Outcome<Plan> {
             return Err(syntax());
         }
     }
-    let name_bytes = key.key().len();
-    let query =
-        Query::whole(move |entry| Ok(entry.map_or(Reply::Null, |entry| (name_bytes + entry.bytes).into())));
+    let query = Query::size(key.key().len());
     Ok(Plan::read(key, query))
 }
 

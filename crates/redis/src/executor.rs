@@ -25,8 +25,8 @@ use futures_util::future::join_all;
 use gramme_api::{ClientGet, ClientPut};
 use gramme_base::debug_panic;
 use gramme_connections::reservation::MemoryTimeout;
-use gramme_connections::turns;
-use gramme_object::{Command, Expiry, Key, Projection, WriteOp};
+use gramme_connections::{offload, turns};
+use gramme_object::{Command, Expiry, Key, Projection, VisibleObject, WriteOp};
 use gramme_quorum::{GetError, GetOptions, PutError};
 use gramme_resp::Reply;
 use gramme_runtime::driver::Handle;
@@ -38,8 +38,8 @@ use crate::error::{
     Outcome, error, from_request_error, may_be_stored, reply_out_of_memory, strict_write_withheld,
 };
 use crate::memory::{ReplyMemory, STEP_BYTES};
-use crate::operation::{KeyOperation, StepGroup, combine};
-use crate::plan::{Action, Derived, Effect, Entry, Step, as_ok, projection};
+use crate::operation::{KeyOperation, Reads, StepGroup, combine};
+use crate::plan::{Action, Derived, Effect, Entry, Query, Step, as_ok, member_bytes, type_reply};
 use crate::recent_writes::{MAX_RECENT_WRITES, RecentWrites};
 use crate::scripts::messages::take_messages;
 use crate::scripts::{ScriptRun, is_script};
@@ -108,6 +108,19 @@ impl Progress {
             Self::Done { .. } => None,
             Self::NeedsMemory { bytes } => Some(*bytes),
         }
+    }
+}
+
+/// The reply to a read, with its size in bytes, which takes a pass over it to compute.
+struct Answer {
+    reply: Reply,
+    bytes: usize,
+}
+
+impl Answer {
+    fn new(read: &Action, entry: Option<&Entry>) -> Self {
+        let reply = read.query().map_or(Reply::Null, |query| query.run(entry));
+        Self { bytes: reply.size(), reply }
     }
 }
 
@@ -260,47 +273,56 @@ impl<'a> Executor<'a> {
     /// Renames a key by writing `new` and then deleting `old`.
     pub(crate) async fn rename(&mut self, old: Key, new: Key) -> Outcome {
         self.check_can_copy()?;
-        let Entry { value, expires, .. } =
-            self.read_whole(&old).await?.ok_or_else(|| error("no such key"))?;
-        let commands = Command::replace(value.to_value(), expires.map_or(Expiry::Never, Expiry::At));
+        let entry = self.read_source(&old, None).await?.ok_or_else(|| error("no such key"))?;
+        let bytes = entry.collection_bytes();
+        let copy =
+            move || Command::replace(entry.value.to_value(), entry.expires.map_or(Expiry::Never, Expiry::At));
+        let commands = self.handle.shared.offload.run(bytes, copy).await;
         self.write_all(commands.into_iter().map(|command| (new.clone(), command)).collect()).await?;
         self.write_all(vec![(old, Command::Delete)]).await.map(|()| Reply::OK)
     }
 
     /// Runs a command on several keys, by reading each source and then writing the destination.
-    pub(crate) async fn derive(&mut self, derived: Derived) -> Outcome {
-        let Effect { commands, reply } = self.compute(&derived).await?;
-        if let Some(key) = derived.destination {
+    pub(crate) async fn derive(&mut self, derived: &Arc<Derived>) -> Outcome {
+        let Effect { commands, reply } = self.compute(derived).await?;
+        if let Some(key) = &derived.destination {
             self.write_all(commands.into_iter().map(|command| (key.clone(), command)).collect()).await?;
         }
         Ok(reply)
     }
 
     /// Reads the sources of a command, and returns its effect without applying it.
-    pub(crate) async fn compute(&mut self, derived: &Derived) -> Outcome<Effect> {
+    pub(crate) async fn compute(&mut self, derived: &Arc<Derived>) -> Outcome<Effect> {
         if derived.destination.is_some() {
             self.check_can_copy()?;
         }
         let mut entries = Vec::with_capacity(derived.sources.len());
         for key in &derived.sources {
-            entries.push(self.read_whole(key).await?);
+            entries.push(self.read_source(key, derived.projection.as_ref()).await?);
         }
+        let source_bytes: usize = entries.iter().flatten().map(Entry::collection_bytes).sum();
         loop {
-            let effect = derived.run(&entries.iter().map(Option::as_ref).collect::<Vec<_>>())?;
-            let bytes = effect.reply.size() + effect.commands.iter().map(Command::size).sum::<usize>();
+            let derived = Arc::clone(derived);
+            let entries = entries.clone();
+            let work = move || -> Outcome<(Effect, usize)> {
+                let effect = derived.run(&entries.iter().map(Option::as_ref).collect::<Vec<_>>())?;
+                let bytes = effect.reply.size() + effect.commands.iter().map(Command::size).sum::<usize>();
+                Ok((effect, bytes))
+            };
+            let (effect, bytes) = self.handle.shared.offload.run(source_bytes, work).await?;
             if let Some(effect) = self.reserve_or_wait(bytes, effect).await? {
                 return Ok(effect);
             }
         }
     }
 
-    /// Reads a key's whole value, and reserves memory for it until the reply is sent.
-    async fn read_whole(&mut self, key: &Key) -> Outcome<Option<Entry>> {
+    /// Reads a key's value or its excerpt, and reserves memory for it until the reply is sent.
+    async fn read_source(&mut self, key: &Key, projection: Option<&Projection>) -> Outcome<Option<Entry>> {
         loop {
-            let entry = self.read(key, None).await.map_err(|failed| self.fail(key, &failed))?;
-            let bytes = STEP_BYTES + entry.as_ref().map_or(0, |entry| entry.bytes);
-            if let Some(entry) = self.reserve_or_wait(bytes, entry).await? {
-                return Ok(entry);
+            let object = self.get(key, projection).await.map_err(|failed| self.fail(key, &failed))?.object;
+            if let Some(object) = self.reserve_or_wait(STEP_BYTES + object.size(), object).await? {
+                let bytes = object.collection_bytes();
+                return Ok(self.handle.shared.offload.run(bytes, move || Entry::from_object(&object)).await);
             }
         }
     }
@@ -367,30 +389,52 @@ impl<'a> Executor<'a> {
     }
 
     async fn send_get(&self, operation: &mut KeyOperation<'_>) -> Result<Progress, RequestError> {
-        let first = operation.steps.partition_point(|step| !step.is_pending());
-        debug_assert!(first < operation.steps.len(), "a get has a pending step");
-        let needed = projection(operation.steps[first..].iter().filter_map(|step| step.action.query()));
-        let entry = self.read(operation.key(), needed.as_ref()).await?;
-        operation.bytes = entry.as_ref().map_or(0, |entry| entry.bytes);
-        // The replies of an operation share the same buffer, so count it only once.
-        let mut uncounted = operation.bytes;
+        loop {
+            let Reads { mut steps, projection } = operation.next_reads();
+            let object = self.get(operation.key(), projection.as_ref()).await?.object;
+            operation.bytes = object.size();
+            if !object.is_excerpt() {
+                steps.end = operation.steps.len();
+            }
+            let is_last = steps.end == operation.steps.len();
+            let progress = self.answer_reads(&mut operation.steps[steps], operation.is_atomic, &object).await;
+            if is_last || progress.missing_bytes().is_some() {
+                return Ok(progress);
+            }
+        }
+    }
+
+    /// Sets the replies of reads for as long as they get memory. If `is_atomic` is set, sets all replies or none.
+    async fn answer_reads(
+        &self,
+        steps: &mut [&mut Step],
+        is_atomic: bool,
+        object: &VisibleObject,
+    ) -> Progress {
+        let is_large = offload::is_large(object.collection_bytes());
+        let entry = if is_large { None } else { Entry::from_object(object) };
+        // The replies share the same buffer, so count it only once.
+        let mut uncounted = object.size();
         let mut permit = self.memory.permit();
         let mut answered = 0;
-        let mut progress = Progress::NOTHING_WRITTEN;
-        for step in &mut operation.steps[first..] {
-            let reply = step.action.query().map_or(Reply::Null, |query| query.run(entry.as_ref()));
+        let mut missing = None;
+        for step in &mut *steps {
+            let answer = match is_large {
+                true => Box::pin(self.answer_large_read(&mut step.action, object, uncounted)).await,
+                false => Some(Answer::new(&step.action, entry.as_ref())),
+            };
+            let Some(Answer { reply, bytes }) = answer else {
+                missing = Some(uncounted);
+                break;
+            };
             let has_bytes = matches!(
                 reply,
                 Reply::BulkString(_) | Reply::Array(_) | Reply::Map(_) | Reply::Pairs(_) | Reply::Set(_)
             );
-            let bytes = reply.size().max(if has_bytes { std::mem::take(&mut uncounted) } else { 0 });
+            let bytes = bytes.max(if has_bytes { std::mem::take(&mut uncounted) } else { 0 });
             if self.has_read_enough() || !permit.try_grow(bytes) {
-                if operation.is_atomic {
-                    // The reads of a block must see one value, so they all run again.
-                    operation.drop_replies();
-                    return Ok(Progress::NeedsMemory { bytes: permit.bytes() + bytes });
-                }
-                progress = Progress::NeedsMemory { bytes };
+                offload::discard(member_bytes(&reply), reply);
+                missing = Some(bytes);
                 break;
             }
             step.reply = Some(reply);
@@ -398,10 +442,38 @@ impl<'a> Executor<'a> {
             answered += 1;
             turns::yield_if_due().await;
         }
+        if is_atomic && let Some(bytes) = missing {
+            // The reads of a block must see one value, so they all run again.
+            for reply in steps.iter_mut().filter_map(|step| step.reply.take()) {
+                offload::discard(member_bytes(&reply), reply);
+            }
+            return Progress::NeedsMemory { bytes: permit.bytes() + bytes };
+        }
         permit.keep();
-        let count = if entry.is_some() { &self.server.hits } else { &self.server.misses };
+        let count = if object.has_value() { &self.server.hits } else { &self.server.misses };
         count.fetch_add(answered, Ordering::Relaxed);
-        Ok(progress)
+        missing.map_or(Progress::NOTHING_WRITTEN, |bytes| Progress::NeedsMemory { bytes })
+    }
+
+    /// Runs a read on another thread. Returns `None` if there is no memory for the `uncounted` bytes of the value, which
+    /// it holds while it waits for the thread.
+    async fn answer_large_read(
+        &self,
+        read: &mut Action,
+        object: &VisibleObject,
+        uncounted: usize,
+    ) -> Option<Answer> {
+        let mut permit = self.memory.permit();
+        if self.has_read_enough() || !permit.try_grow(uncounted) {
+            return None;
+        }
+        // The thread must own the read, and returns it because it may have to run again.
+        let lent = std::mem::replace(read, Action::Read(Query::summary(type_reply)));
+        let object = object.clone();
+        let work = move || (Answer::new(&lent, Entry::from_object(&object).as_ref()), lent);
+        let (answer, returned) = self.handle.shared.offload.spawn(work).await;
+        *read = returned;
+        Some(answer)
     }
 
     async fn send_put(&self, operation: &mut KeyOperation<'_>) -> Result<Progress, RequestError> {
@@ -418,7 +490,7 @@ impl<'a> Executor<'a> {
         {
             // Most values are small, so find out the size instead of waiting for the maximum.
             let written = earlier.iter().copied().map(Command::size).max().unwrap_or(0);
-            let current = Box::pin(self.read(key, None)).await?.map_or(0, |entry| entry.bytes);
+            let current = Box::pin(self.get(key, Some(&Projection::default()))).await?.object.size();
             let bytes = current.max(written) + STEP_BYTES;
             if !permit.try_grow(bytes) {
                 return Ok(Progress::NeedsMemory { bytes });
@@ -491,13 +563,9 @@ impl<'a> Executor<'a> {
         requests::write_patiently(self.handle, attempt).await
     }
 
-    async fn read(&self, key: &Key, projection: Option<&Projection>) -> Result<Option<Entry>, RequestError> {
-        Ok(Entry::from_object(&self.get(key, projection).await?.object))
-    }
-
     /// Reads a key with one get, retrying while the node or the replicas are overloaded.
     ///
-    /// With a projection, the result may be an excerpt, whose size and ETag are not those of the key.
+    /// With a projection, the result may be an excerpt, whose size is not that of the key.
     pub(crate) async fn get(
         &self,
         key: &Key,

@@ -18,7 +18,6 @@ use tokio::sync::{Mutex, watch};
 use tokio::time::Instant;
 
 use crate::listing;
-use crate::plan::Entry;
 use crate::server::Server;
 use crate::session::DATABASES;
 
@@ -120,5 +119,5 @@ async fn expiry(server: &Server, key: &Key) -> Result<Option<u64>, requests::Req
         ..ClientGet::new(key.clone(), GetOptions::default())
     };
     let result = requests::read(&server.internal_handle, get).await?;
-    Ok(Entry::from_object(&result.object).and_then(|entry| entry.expires))
+    Ok(result.object.next_expiry())
 }

@@ -7,15 +7,16 @@
 //! Steps on different keys run concurrently, unless a *fence* separates them. A fence is a write to a strict key. It may
 //! release a lock that protects the earlier steps, or acquire one that protects the later ones, so it runs alone.
 
+use std::ops::Range;
 use std::time::Duration;
 
 use bytes::Bytes;
-use gramme_object::{Command, Key, MutationError, limits};
+use gramme_object::{Command, Key, MutationError, Projection, limits};
 use gramme_quorum::PutError;
 use gramme_resp::Reply;
 
 use crate::error::is_disk_full;
-use crate::plan::{Action, Step};
+use crate::plan::{Action, Step, projection};
 use crate::scripts::is_script;
 
 /// One or more pending steps on one key that run in the same get or put.
@@ -70,6 +71,8 @@ pub(crate) struct KeyOperation<'a> {
     pub(crate) steps: Vec<&'a mut Step>,
     /// Whether the steps include an atomic group.
     pub(crate) is_atomic: bool,
+    /// The positions in `steps` of each group of several reads, in ascending order.
+    read_blocks: Vec<Range<usize>>,
     is_fence: bool,
     /// The position in the order of execution. The operations of one round have different keys, and run concurrently.
     pub(crate) round: usize,
@@ -79,13 +82,28 @@ pub(crate) struct KeyOperation<'a> {
     pub(crate) bytes: usize,
 }
 
+/// The pending reads of an operation that share a get.
+pub(crate) struct Reads {
+    pub(crate) steps: Range<usize>,
+    /// The part of the value that they need, or `None` if they need all of it.
+    pub(crate) projection: Option<Projection>,
+}
+
 impl<'a> KeyOperation<'a> {
     pub(crate) fn new(group: StepGroup<'a>, round: usize) -> Self {
         let name = group.name;
         let is_fence = group.is_fence;
         let duration = Duration::ZERO;
-        let mut operation =
-            Self { name, steps: Vec::new(), is_atomic: false, is_fence, round, duration, bytes: 0 };
+        let mut operation = Self {
+            name,
+            steps: Vec::new(),
+            is_atomic: false,
+            read_blocks: Vec::new(),
+            is_fence,
+            round,
+            duration,
+            bytes: 0,
+        };
         operation.append(group);
         operation
     }
@@ -126,6 +144,9 @@ impl<'a> KeyOperation<'a> {
 
     fn append(&mut self, group: StepGroup<'a>) {
         self.is_atomic |= group.is_atomic;
+        if group.steps.len() > 1 && group.steps[0].action.query().is_some() {
+            self.read_blocks.push(self.steps.len()..self.steps.len() + group.steps.len());
+        }
         for step in group.steps {
             debug_assert!(step.is_pending(), "a step runs once");
             if let Some(last) = self.steps.last() {
@@ -139,6 +160,29 @@ impl<'a> KeyOperation<'a> {
             self.bytes += step.action.command().map_or(0, Command::size);
             self.steps.push(step);
         }
+    }
+
+    /// Returns all pending reads, or as many groups as fit in a projection if no read needs the whole value by itself.
+    pub(crate) fn next_reads(&self) -> Reads {
+        let first = self.steps.partition_point(|step| !step.is_pending());
+        debug_assert!(first < self.steps.len(), "a get has a pending step");
+        let until = |end: usize| Reads {
+            steps: first..end,
+            projection: projection(self.steps[first..end].iter().filter_map(|step| step.action.query())),
+        };
+        let all = until(self.steps.len());
+        let fits = |reads: &Reads| reads.projection.as_ref().is_some_and(Projection::is_within_budget);
+        if fits(&all) || self.steps[first..].iter().any(|step| projection(step.action.query()).is_none()) {
+            return all;
+        }
+        let is_between_groups = |end: &usize| {
+            let next = self.read_blocks.partition_point(|block| block.end <= *end);
+            self.read_blocks.get(next).is_none_or(|block| *end <= block.start)
+        };
+        let ends: Vec<usize> = (first + 1..self.steps.len()).filter(is_between_groups).collect();
+        let fitting = ends.partition_point(|end| fits(&until(*end)));
+        // The first group may select fewer members than estimated.
+        ends.get(fitting.saturating_sub(1)).map_or(all, |end| until(*end))
     }
 
     /// Sets the reply of each pending step.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use gramme_object::Key;
 pub(crate) use gramme_redis_data::derived::{Derived, Effect};
 use gramme_redis_data::plan as data;
-pub(crate) use gramme_redis_data::plan::{Action, Entry, Fold, ScanOptions, Step, as_ok};
+pub(crate) use gramme_redis_data::plan::{Action, Entry, Fold, ScanOptions, Step, as_ok, member_bytes};
 pub(crate) use gramme_redis_data::query::{Query, projection, type_reply};
 use gramme_resp::{Pattern, Reply};
 
@@ -30,7 +30,7 @@ pub(crate) enum Plan<S = Step> {
 
 pub(crate) enum BarrierCommand {
     Rename(Key, Key),
-    Derive(Derived),
+    Derive(Arc<Derived>),
     Scan { bucket: &'static str, cursor: u64, options: ScanOptions },
     Keys(&'static str, Pattern),
     DbSize(&'static str),

@@ -10,11 +10,13 @@
 //! | `store` | stores each user's scripts by their SHA-1 hash, for all nodes |
 //! | `locate` | finds the key that a script accesses |
 //! | `execute` | sends a connection's scripts to the coordinator, or to this node's script threads |
+//! | `excerpt` | finds the part of a collection that a read-only script needs |
 //! | `messages` | carries the messages that a script publishes to the client's connection |
 //! | `jobs` | submits jobs to the script threads, which limit their CPU time |
 //! | `sandbox` | runs a job, and the Redis commands that it calls |
 
 pub(crate) mod commands;
+mod excerpt;
 mod execute;
 mod jobs;
 mod locate;

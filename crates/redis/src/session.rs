@@ -99,6 +99,8 @@ pub(crate) struct Session {
     pub(crate) is_closing: bool,
     /// The time at which a script runs, as Unix time in milliseconds, or `None` if this is a client's session.
     pub(crate) script_time_ms: Option<u64>,
+    /// The seed for the next read of random members, if it must be repeatable.
+    pub(crate) sample_seed: Option<u64>,
     /// The Unix time in microseconds at which the last script or block was planned.
     pub(crate) planned_at_us: u64,
     /// The rule for the current batch of commands.
@@ -159,6 +161,7 @@ impl Session {
             has_auth_failure: false,
             is_closing: false,
             script_time_ms: None,
+            sample_seed: None,
             planned_at_us: 0,
             key_types: KeyTypes::Patterns(None),
         }
@@ -301,6 +304,12 @@ impl Caller for Session {
         let clock = self.server.handle.shared.clock.clone();
         let script_time_ms = self.script_time_ms;
         Box::new(move || script_time_ms.unwrap_or_else(|| clock.unix_time().as_millis() as u64))
+    }
+
+    fn next_sample_seed(&mut self) -> u64 {
+        let seed = self.sample_seed;
+        self.sample_seed = seed.map(|seed| seed.wrapping_add(1));
+        seed.unwrap_or_else(rand::random)
     }
 
     fn count_too_large(&self) {

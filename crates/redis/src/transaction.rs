@@ -19,7 +19,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
-use gramme_object::{Command, ETag, Key, Precondition, Program, RequiredVersion, Script, limits};
+use gramme_object::{Command, ETag, Key, Precondition, Program, Projection, RequiredVersion, Script, limits};
 use gramme_pubsub::Message;
 use gramme_redis_data::unsupported::unsupported;
 use gramme_resp::{Reply, Version};
@@ -219,7 +219,7 @@ impl<S> Call<S> {
         self.spec.map_or("", CommandSpec::name)
     }
 
-    fn derived(&self) -> Option<&Derived> {
+    fn derived(&self) -> Option<&Arc<Derived>> {
         let Plan::Barrier(barrier) = &self.plan else { return None };
         if let BarrierCommand::Derive(derived) = &**barrier { Some(derived) } else { None }
     }
@@ -416,7 +416,7 @@ impl Part {
         Ok(Self { calls, by_key })
     }
 
-    fn derived(&self) -> Option<&Derived> {
+    fn derived(&self) -> Option<&Arc<Derived>> {
         self.calls.last()?.derived()
     }
 
@@ -611,8 +611,8 @@ impl Executor<'_> {
     /// Records the current version of a watched key, unless an earlier `WATCH` has done so.
     pub(crate) async fn watch(&mut self, watched: &WatchedKey) -> Outcome {
         if watched.version.get().is_none() {
-            let found =
-                self.get(&watched.key, None).await.map_err(|failed| self.fail(&watched.key, &failed))?;
+            let found = self.get(&watched.key, Some(&Projection::default())).await;
+            let found = found.map_err(|failed| self.fail(&watched.key, &failed))?;
             let condition = Precondition {
                 covered_by: Some(found.object.context().clone()),
                 // Expiry creates no version.

@@ -16,16 +16,19 @@
 //! its in-flight bytes to a *window*, which grows only while acknowledgments are prompt. After a timeout, the
 //! deliveries for that node get twice as long, until a pass has ended.
 //!
+//! A collection is first sent without its large layers, and then again with those that the owner lacks. The limits count its
+//! whole size, which was read and may have to be sent.
+//!
 //! If the target node no longer owns a hint's partition, the hint is sent to all current owners, possibly
 //! including this node. It is deleted once all of them have stored it.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 
-use bytes::Bytes;
 use gramme_api::{HashedKey, Namespace};
 use gramme_base::{TokenBucket, debug_panic, planted};
 use gramme_gossip::MemberState;
+use gramme_object::{OutgoingObject, StoredObject};
 use gramme_ring::NodeId;
 use gramme_shard::{ShardContext, request_header};
 use gramme_step::{
@@ -86,7 +89,7 @@ pub struct HandoffPass {
     /// The time at which this hinted handoff pass through a target node's hints started.
     pub started_at: Instant,
     /// The hints that were read from storage but not yet sent to their target node.
-    waiting: VecDeque<(HashedKey, Bytes)>,
+    waiting: VecDeque<(HashedKey, StoredObject)>,
     in_flight: usize,
     in_flight_bytes: usize,
     window_bytes: usize,
@@ -114,6 +117,17 @@ enum ScanState {
 struct Request {
     delivery: u64,
     owner: NodeId,
+    object: OutgoingObject,
+}
+
+impl Request {
+    fn send(&self, local: &mut ShardContext<'_>, hashed_key: &HashedKey) -> RequestId {
+        let id = local.cx.next_request_id();
+        let header = request_header(local.cluster, hashed_key.partition);
+        let hint = Hint { header, key: hashed_key.key.clone(), object: self.object.bytes() };
+        local.cx.send(self.owner, id, DELIVERY_TIMEOUT_US, PeerMessage::Hint(hint));
+        id
+    }
 }
 
 /// An in-flight delivery of one hint to its target or to the partition's current owners.
@@ -122,7 +136,7 @@ struct Delivery {
     pass: u64,
     target: NodeId,
     hashed_key: HashedKey,
-    stored: Bytes,
+    stored: StoredObject,
     sent_at: Instant,
     timeout_us: u64,
     /// The number of owners that have not responded to this hint delivery.
@@ -337,7 +351,13 @@ impl HintedHandoff {
     }
 
     /// Sends a hint to its target, or to the current owners if the target is no longer an owner.
-    fn deliver(&mut self, local: &mut ShardContext<'_>, pass: u64, target: NodeId, hint: (HashedKey, Bytes)) {
+    fn deliver(
+        &mut self,
+        local: &mut ShardContext<'_>,
+        pass: u64,
+        target: NodeId,
+        hint: (HashedKey, StoredObject),
+    ) {
         let (mut hashed_key, stored) = hint;
         let ShardContext { cx, cluster, store } = local;
         // The partition may have been split since the row was read.
@@ -349,18 +369,15 @@ impl HintedHandoff {
             false => cluster.map.all_owners(hashed_key.partition).collect(),
         };
         if planted!(DeleteHintEarly) && !owners.is_empty() {
-            store.delete_hint(cx, &hashed_key, stored.clone());
+            store.delete_hint(cx, &hashed_key, &stored);
         }
         let number = cx.next_id();
         let sent_at = cx.now.monotonic;
         let timeout_us = self.extended_timeouts_us.get(&target).copied().unwrap_or(DELIVERY_TIMEOUT_US);
+        let object = OutgoingObject::from_row(&stored, cx.limits.small_layer_bytes());
         for &owner in &owners {
-            let id = cx.next_request_id();
-            self.requests.insert(id, Request { delivery: number, owner });
-            let header = request_header(cluster, hashed_key.partition);
-            let hint =
-                PeerMessage::Hint(Hint { header, key: hashed_key.key.clone(), object: stored.clone() });
-            cx.send(owner, id, DELIVERY_TIMEOUT_US, hint);
+            let request = Request { delivery: number, owner, object: object.clone() };
+            self.requests.insert(request.send(local, &hashed_key), request);
         }
         let pending_owners = owners.len();
         let outcome = DeliveryResult::Stored;
@@ -375,17 +392,27 @@ impl HintedHandoff {
 
     /// Handles an owner's reply to a hint delivery.
     pub fn on_reply(&mut self, local: &mut ShardContext<'_>, from: NodeId, id: RequestId, reply: &HintReply) {
-        let delivery = self.requests.get(&id).and_then(|request| self.deliveries.get(&request.delivery));
-        if let Some(delivery) = delivery {
-            local.observe_epoch(from, delivery.hashed_key.partition, reply.header.epoch);
+        if let Some(request) = self.requests.get(&id)
+            && let Some(Delivery { hashed_key, .. }) = self.deliveries.get(&request.delivery)
+        {
+            local.observe_epoch(from, hashed_key.partition, reply.header.epoch);
+            if let Some(object) = request.object.with_layers(&reply.missing_layers) {
+                let request = Request { object, ..*request };
+                // The partition may have been split since the first attempt.
+                let hashed_key = local.cluster.map.hash_key(hashed_key.key.clone());
+                self.requests.remove(&id);
+                self.requests.insert(request.send(local, &hashed_key), request);
+                return;
+            }
         }
         let outcome = match reply.header.status {
             ReplicaStatus::DoneSynced | ReplicaStatus::Superseded => DeliveryResult::Stored,
             // The error may affect only this key's row.
             ReplicaStatus::DiskError => DeliveryResult::Rejected,
-            ReplicaStatus::Rejected | ReplicaStatus::ActorRetired | ReplicaStatus::TooLarge => {
-                DeliveryResult::Rejected
-            }
+            ReplicaStatus::Rejected
+            | ReplicaStatus::ActorRetired
+            | ReplicaStatus::TooLarge
+            | ReplicaStatus::MissingLayers => DeliveryResult::Rejected,
             ReplicaStatus::DoneBuffered
             | ReplicaStatus::Overloaded
             | ReplicaStatus::Recovering
@@ -395,7 +422,6 @@ impl HintedHandoff {
             | ReplicaStatus::StaleEpoch
             | ReplicaStatus::NotOwner
             | ReplicaStatus::HintsFull
-            | ReplicaStatus::MissingBase
             | ReplicaStatus::Failed => DeliveryResult::Failed,
         };
         self.on_outcome(local, id, outcome);
@@ -430,7 +456,7 @@ impl HintedHandoff {
         match outcome {
             DeliveryResult::Stored => {
                 cx.stats.hints_delivered += 1;
-                store.delete_hint(cx, &hashed_key, stored);
+                store.delete_hint(cx, &hashed_key, &stored);
             }
             DeliveryResult::Rejected => cx.stats.hints_rejected_by_owner += 1,
             DeliveryResult::Failed => cx.stats.hint_delivery_failures += 1,

@@ -37,11 +37,10 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use bytes::Bytes;
 use gramme_api::{HashedKey, ScrubProgress, digest_of, ring_slice};
 use gramme_base::{DecodeError, TokenBucket};
 use gramme_merkle::Leaf;
-use gramme_object::{Object, limits};
+use gramme_object::{StoredObject, limits};
 use gramme_ring::{KeyHash, PartitionId};
 use gramme_shard::{ChangeMarker, RemainingRows, ShardContext, ShardStore};
 use gramme_step::{
@@ -535,11 +534,11 @@ impl ScrubCursor {
         &mut self,
         local: &mut ShardContext<'_>,
         hashed_key: &HashedKey,
-        stored: &Bytes,
+        stored: &StoredObject,
         is_newest: bool,
     ) -> bool {
         self.bytes += stored.len() as u64;
-        let object = match Object::decode(stored) {
+        let object = match stored.decode() {
             Ok(object) => object,
             Err(error) => {
                 self.sum = None;

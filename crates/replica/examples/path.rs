@@ -13,7 +13,7 @@ use std::error::Error;
 use bytes::Bytes;
 use gramme_admission::ThrottleConfig;
 use gramme_api::{ClientGet, ClientPut, ClientRequest, Response, SigningKeys};
-use gramme_object::{Content, Key};
+use gramme_object::{Content, Key, StoredObject};
 use gramme_quorum::GetOptions;
 use gramme_replica::Replica;
 use gramme_ring::{Member, NodeId, Partitioner, PlanRequest, plan};
@@ -80,7 +80,7 @@ struct Cluster {
 
 struct Node {
     replica: Replica,
-    objects: BTreeMap<Key, Bytes>,
+    objects: BTreeMap<Key, StoredObject>,
     effects: Vec<Effect>,
 }
 
@@ -113,6 +113,7 @@ impl Cluster {
                     collection_bytes: 1 << 20,
                     string_bytes: 1 << 20,
                     patch_base_bytes: Limits::DEFAULT.patch_base_bytes,
+                    absorb_percent: Limits::DEFAULT.absorb_percent,
                     staged_bytes: 1 << 20,
                     in_flight_bytes: 1 << 28,
                     script_value_bytes: 1 << 27,

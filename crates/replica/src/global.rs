@@ -15,7 +15,7 @@ use gramme_ring::change::LayoutDelta;
 use gramme_ring::{NodeId, PartitionId};
 use gramme_shard::{
     BOOT, DATA_LOSS, DataLossState, MAX_EPOCHS_PER_RUN, MAX_PARTITIONS_PER_REQUEST, MAX_REPLY_BYTES,
-    ShardContext,
+    ShardContext, ShardStore,
 };
 use gramme_step::{
     BatchOp, ClientRequestId, Completion, DurabilityLevel, Effect, GlobalTask, Input, Now, ReplyTo,
@@ -114,6 +114,8 @@ impl GlobalStep<'_> {
     fn end_step(&mut self) {
         self.gather_commits();
         let Self { shard, other_shards, .. } = self;
+        let other_stores = other_shards.iter_mut().map(|other| &mut other.store);
+        ShardStore::balance_caches(&shard.cx, std::iter::once(&mut shard.store).chain(other_stores));
         shard.end_step();
         for (number, other) in (1..).zip(other_shards) {
             other.end_step();
@@ -174,8 +176,13 @@ impl GlobalStep<'_> {
         }
     }
 
-    /// Notifies `writer` once all writes that any shard has submitted so far are synced to disk.
-    pub(crate) fn notify_after_barrier(&mut self, writer: WriteWaiter) {
+    /// Sends the reply in `writer` once all writes that any shard has submitted so far are synced to disk.
+    ///
+    /// Drops it if the disk has stalled. Peers repeat these requests, so the replies would otherwise accumulate.
+    pub(crate) fn reply_after_barrier(&mut self, writer: WriteWaiter) {
+        if self.shard.cx.is_disk_stalled() {
+            return;
+        }
         self.gather_commits();
         if self.other_shards.iter().any(|other| !other.cx.commits.last(DurabilityLevel::Synced).1) {
             // The other shards' staged batches are already in the log, so an empty batch is ordered after
@@ -300,6 +307,8 @@ impl GlobalStep<'_> {
                     self.send_progress(reply_to, BTreeSet::new());
                 }
             }
+            // `end_step` balances the caches.
+            ShardEvent::CacheGrew => {}
             ShardEvent::IndexSliceBuilt => self.update_index_readiness(),
             ShardEvent::IndexDamaged(build) => self.on_index_damaged(build),
             ShardEvent::Decided(delta) => self.apply_deltas(vec![delta], None),
@@ -542,7 +551,7 @@ impl GlobalStep<'_> {
             self.shard.cx.respond(reply_to, PeerMessage::RootsReply(reply));
         } else {
             // The seen-sets in the reply must survive a crash.
-            self.notify_after_barrier(WriteWaiter::Roots { reply_to, reply: Box::new(reply) });
+            self.reply_after_barrier(WriteWaiter::Roots { reply_to, reply: Box::new(reply) });
         }
         if is_same {
             // Only shards that lie entirely within the compared range are in sync.

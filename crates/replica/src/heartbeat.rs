@@ -41,7 +41,9 @@ impl GlobalStep<'_> {
     }
 
     pub(crate) fn on_heartbeat_timer(&mut self) {
-        self.persist_peer_positions(DurabilityLevel::Written);
+        if !self.shard.cx.is_disk_stalled() {
+            self.persist_peer_positions(DurabilityLevel::Written);
+        }
         if self.cluster.peers.sees_split_brain() {
             self.shard.cx.out.push(Effect::SplitBrain);
         }

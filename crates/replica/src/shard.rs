@@ -75,6 +75,9 @@ impl Shard {
         self.route(cluster, input);
         self.run_until_idle(cluster);
         self.end_step();
+        if self.store.take_cache_growth() {
+            self.cx.notify_global(ShardEvent::CacheGrew);
+        }
         std::mem::swap(&mut self.cx.out, out);
     }
 
@@ -418,8 +421,8 @@ impl Shard {
             } => {
                 cx.tasks.push_back(GlobalTask::Completion(completion));
             }
-            Completion::Written { writer, status, superseded } => {
-                local.respond_write(writer, status, superseded);
+            Completion::Written { writer, status, rejection } => {
+                local.respond_write(writer, status, rejection);
             }
         }
     }

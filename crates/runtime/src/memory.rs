@@ -162,6 +162,19 @@ mod tests {
         assert_eq!(limits, [2, 8, 16, 16]);
     }
 
+    /// Large collections can use half of the cache. Their layers have up to 5/4 of the limit, which counts as 9/8 of that.
+    #[test]
+    fn cache_holds_largest_collection_with_a_third_of_the_connections() {
+        for available in (MIN_MEMORY_BYTES..=8 << 30).step_by(MIB as usize) {
+            for max_connections in [1, 250, DEFAULT_CONNECTIONS, 1_000_000] {
+                let budget = MemoryBudget::from_available(available, max_connections);
+                let cache =
+                    budget.cached + budget.spare_bytes(budget.connections / CONNECTION_BYTES as u64 / 3);
+                assert!(cache / 2 >= budget.max_collection_bytes() as u64 * 3 / 2, "{budget:?}");
+            }
+        }
+    }
+
     /// These are the sizes in `docs/capacity-planning.md`.
     #[test]
     fn caches_grow_with_memory() {

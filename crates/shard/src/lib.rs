@@ -8,7 +8,9 @@ mod shard_context;
 mod store;
 
 pub use index::{Build, ShardIndexes};
-pub use serve::{MAX_ACTORS_PER_ROUND, MAX_PARTITIONS_PER_REQUEST, MAX_REPLY_BYTES, digest, through};
+pub use serve::{
+    MAX_ACTORS_PER_ROUND, MAX_PARTITIONS_PER_REQUEST, MAX_REPLY_BYTES, decode_incoming, digest, through,
+};
 pub use shard_context::{ShardContext, empty_header, repair_durability, request_header, to_replica_error};
 pub use store::{
     BOOT, ChangeMarker, DATA_LOSS, DataLossState, HINTS, HintTotals, Ineligible, MAX_EPOCHS_PER_RUN,

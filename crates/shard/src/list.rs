@@ -7,9 +7,8 @@
 //!
 //! The reply ends when the request's row limit is used up, or at the end of this shard.
 
-use bytes::Bytes;
 use gramme_api::{HashedKey, ScanBound, digest_of};
-use gramme_object::{ConflictResolution, Key, Object, TimeBounds};
+use gramme_object::{ConflictResolution, Key, Object, StoredObject, TimeBounds};
 use gramme_ring::{KeyHash, NodeId, PartitionId};
 use gramme_step::{KeyScan, LoadFailed, PAGE_ROWS, ReplyTo, RequestId, ScanPage, ScanRange, ScanWaiter};
 use gramme_wire::PeerMessage;
@@ -207,9 +206,9 @@ impl ShardContext<'_> {
     }
 
     /// Describes a stored row for a listing, or returns `None` if it has no versions.
-    fn listed_row(&self, hashed_key: &HashedKey, stored: &Bytes) -> Option<ListedRow> {
+    fn listed_row(&self, hashed_key: &HashedKey, stored: &StoredObject) -> Option<ListedRow> {
         let key = hashed_key.key.clone();
-        match Object::decode(stored) {
+        match stored.decode() {
             Ok(object) if !self.store.is_staged(self.cx, hashed_key) => {
                 let digest = (!object.versions().is_empty()).then(|| digest_of(&key, &object).0)?;
                 Some(ListedRow { has_value: self.is_listed(&key, object), digest: Some(digest), key })

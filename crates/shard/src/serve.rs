@@ -5,12 +5,12 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use gramme_api::{HashedKey, Namespace, ScanBound, digest_of};
 use gramme_base::planted;
-use gramme_object::{DecodeError, IncomingObject, Key, Object, ReplyObject, limits};
+use gramme_object::{DecodeError, IncomingObject, Key, Object, OutgoingObject, ReplyObject, limits};
 use gramme_ring::change::LayoutId;
 use gramme_ring::{KeyHash, NodeId, PartitionId};
 use gramme_step::{
-    CompareScan, DurabilityLevel, Input, LoadFailed, ObjectSnapshot, RangeReadScan, ReadWaiter, ReplyTo,
-    RequestId, ScanPage, ScanRange, ScanWaiter, SpaceUse, Superseded, WriteOptions, WriteWaiter, shard_for,
+    CompareScan, DurabilityLevel, Input, LoadFailed, ObjectSnapshot, RangeReadScan, ReadWaiter, Rejection,
+    ReplyTo, RequestId, ScanPage, ScanRange, ScanWaiter, SpaceUse, WriteOptions, WriteWaiter, shard_for,
 };
 use gramme_vclock::Actor;
 use gramme_wire::PeerMessage;
@@ -96,7 +96,7 @@ impl ShardContext<'_> {
                 let write_options = WriteOptions { writer, level, priority: Priority::Foreground };
                 self.store.merge(self.cx, &hashed_key, incoming, write_options);
             }
-            Err(status) => self.respond_write(writer, status, Superseded::default()),
+            Err(status) => self.respond_write(writer, status, Rejection::None),
         }
     }
 
@@ -116,7 +116,7 @@ impl ShardContext<'_> {
                     WriteOptions { writer, level: DurabilityLevel::Synced, priority: Priority::Background };
                 self.store.merge(self.cx, &hashed_key, incoming, write_options);
             }
-            Err(status) => self.respond_write(writer, status, Superseded::default()),
+            Err(status) => self.respond_write(writer, status, Rejection::None),
         }
     }
 
@@ -149,7 +149,7 @@ impl ShardContext<'_> {
                 let write_options = WriteOptions { writer, level, priority: Priority::Background };
                 self.store.merge(self.cx, &hashed_key, incoming, write_options);
             }
-            Err(status) => self.respond_write(writer, status, Superseded::default()),
+            Err(status) => self.respond_write(writer, status, Rejection::None),
         }
     }
 
@@ -242,8 +242,9 @@ impl ShardContext<'_> {
     /// key.
     pub fn admit_hint(&mut self, hashed_key: &HashedKey, bytes: u64) -> Result<(), ReplicaStatus> {
         let Namespace::Hints(target) = hashed_key.namespace else { return Ok(()) };
-        let hint_bytes = self.store.hint_backlogs().get(&target).map_or(0, |backlog| backlog.bytes);
-        if hint_bytes + bytes > self.cx.limits.hint_bytes || self.cluster.map.is_leaving(self.cx.local_id()) {
+        if self.store.exceeds_hint_limit(self.cx, target, bytes)
+            || self.cluster.map.is_leaving(self.cx.local_id())
+        {
             self.cx.stats.hints_over_limit += 1;
             return Err(ReplicaStatus::HintsFull);
         }
@@ -262,12 +263,15 @@ impl ShardContext<'_> {
             return self.fail_read(reply_to, hashed_key, ReplicaStatus::DiskError);
         };
         let limit = self.cx.limits.large_value_bytes as usize;
-        let projection = reader.extras.as_deref().and_then(|extras| extras.projection.as_ref());
-        let mut partial = projection.and_then(|projection| snapshot.add_excerpt(limit, projection));
+        let request = reader.extras.as_deref();
+        let mut partial = request.and_then(|request| snapshot.add_excerpt(limit, request));
+        // A hint may be deleted before its value is fetched, so a fallback omits only layers, which the owners mostly have.
         if partial.is_none() && omit_above_bytes > 0 {
-            let fetch = reader.extras.as_deref().filter(|extras| extras.needs_values);
-            let wanted = fetch.map(|extras| extras.dots.as_slice()).unwrap_or_default();
-            partial = snapshot.omit_large_values(omit_above_bytes as usize, wanted);
+            partial = snapshot.omit_large_values(omit_above_bytes as usize, request).filter(|_| {
+                self.store.owns(hashed_key.partition)
+                    || snapshot.object.has_patch()
+                    || snapshot.object.collection_bytes() > 0
+            });
         }
         let status = status_if_eligible(self.store, hashed_key.partition, ReplicaStatus::DoneSynced);
         let header = reply_header(self.cluster, self.store, hashed_key.partition, status);
@@ -277,7 +281,7 @@ impl ShardContext<'_> {
                 self.cx.stats.values_omitted += partial.missing().len() as u64;
                 ReadReply::partial(header, partial, extras)
             }
-            None => ReadReply::new(header, ReplyObject::new(object, stored), extras),
+            None => ReadReply::new(header, ReplyObject::from_stored(object, stored), extras),
         };
         self.cx.respond(reply_to, PeerMessage::ReadReply(reply));
     }
@@ -289,11 +293,14 @@ impl ShardContext<'_> {
     }
 
     /// Sends the reply to a write, repair, hint or other request that was waiting for a commit.
-    pub fn respond_write(&mut self, writer: WriteWaiter, status: ReplicaStatus, superseded: Superseded) {
-        let (reply_to, partition, position, is_repair) = match writer {
-            WriteWaiter::Peer { reply_to, partition, position, dot } => {
-                (reply_to, partition, position, dot.is_none())
-            }
+    pub fn respond_write(&mut self, writer: WriteWaiter, status: ReplicaStatus, rejection: Rejection) {
+        let (superseded, object, missing_layers) = match rejection {
+            Rejection::None => (Vec::new(), Bytes::new(), Vec::new()),
+            Rejection::Superseded { dots, object } => (dots, object, Vec::new()),
+            Rejection::MissingLayers(dots) => (Vec::new(), Bytes::new(), dots),
+        };
+        let (reply_to, partition, position) = match writer {
+            WriteWaiter::Peer { reply_to, partition, position, .. } => (reply_to, partition, position),
             WriteWaiter::Hint { reply_to, partition } => {
                 // The hint may have been the only replica of the write, and the sender now deletes it.
                 if status == ReplicaStatus::DoneSynced {
@@ -302,7 +309,9 @@ impl ShardContext<'_> {
                     }
                 }
                 let header = reply_header(self.cluster, self.store, partition, status);
-                return self.cx.respond(reply_to, PeerMessage::HintReply(HintReply { header }));
+                return self
+                    .cx
+                    .respond(reply_to, PeerMessage::HintReply(HintReply { header, missing_layers }));
             }
             WriteWaiter::Strict { reply_to, partition, mut reply } => {
                 let status = to_replica_error(status)
@@ -334,10 +343,7 @@ impl ShardContext<'_> {
         let known_epochs = known_actor_epochs(self.cluster, self.store, partition);
         let header =
             ReplyHeader { known_epochs, ..reply_header(self.cluster, self.store, partition, status) };
-        let Superseded { dots: superseded, object } = superseded;
-        // A put's coordinator does not need the object, because it drops no versions.
-        let object = if is_repair { object } else { Bytes::new() };
-        let reply = WriteReply { header, position, superseded, object };
+        let reply = WriteReply { header, position, superseded, object, missing_layers };
         self.cx.respond(reply_to, PeerMessage::WriteReply(reply));
     }
 
@@ -350,9 +356,9 @@ impl ShardContext<'_> {
 }
 
 /// Decodes the object of a write, repair or hint.
-fn decode_incoming(key: &Key, stored: Bytes) -> Result<IncomingObject, ReplicaStatus> {
+pub fn decode_incoming(key: &Key, stored: Bytes) -> Result<IncomingObject, ReplicaStatus> {
     match IncomingObject::decode(stored) {
-        Ok(IncomingObject::WithoutBases(_)) if key.is_strict() => Err(ReplicaStatus::Rejected),
+        Ok(IncomingObject::WithoutLayers(_)) if key.is_strict() => Err(ReplicaStatus::Rejected),
         decoded => decoded.map_err(|_| ReplicaStatus::Rejected),
     }
 }
@@ -398,7 +404,9 @@ impl ShardContext<'_> {
             // The coordinator fetches staged and large rows with a get, which waits for durability and
             // transfers a large value only once.
             let is_inline = stored.len() < MAX_REPLY_BYTES && !self.store.is_staged(self.cx, &hashed_key);
-            scan.rows.rows.push((hashed_key.key, if is_inline { stored } else { Default::default() }));
+            scan.rows
+                .rows
+                .push((hashed_key.key, if is_inline { stored.encoded() } else { Default::default() }));
         }
         let ends = through.into_iter().chain(scan.rows.through.take());
         scan.rows.through = ends.min_by(|one, other| scan.key_range.order(one, other));
@@ -511,7 +519,7 @@ impl ShardContext<'_> {
             page.rows.iter().take_while(|(hashed_key, _)| scan.last.covers(hashed_key))
         {
             let key = &hashed_key.key;
-            let object = Object::decode(stored);
+            let object = stored.decode();
             is_corrupt |= object.is_err();
             let Some(object) = object.ok().filter(|object| !object.versions().is_empty()) else { continue };
             let is_needed = match theirs.get(key) {
@@ -530,14 +538,17 @@ impl ShardContext<'_> {
             if !is_needed {
                 continue;
             }
-            if let Some(last) = last.filter(|_| bytes + stored.len() > MAX_REPLY_BYTES) {
+            let is_held = |dot| theirs.get(key).is_some_and(|row| row.context.covers(dot));
+            let partial = OutgoingObject::without_layers(&object, 0, is_held).map(|partial| partial.bytes());
+            let size = partial.as_ref().map_or_else(|| stored.len(), Bytes::len);
+            if let Some(last) = last.filter(|_| bytes + size > MAX_REPLY_BYTES) {
                 // The rest is compared in a later request.
                 through = ScanBound::at(last);
                 break;
             }
             last = Some(hashed_key);
-            bytes += stored.len();
-            objects.push((key.clone(), stored.clone()));
+            bytes += size;
+            objects.push((key.clone(), partial.unwrap_or_else(|| stored.encoded())));
         }
         // A former owner only sends data and never requests any.
         let is_missing = |key: &Key| is_owned && through.covers(&self.cluster.map.hash_key(key.clone()));

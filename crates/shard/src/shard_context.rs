@@ -193,7 +193,7 @@ pub const fn to_replica_error(status: ReplicaStatus) -> Option<ReplicaError> {
         ReplicaStatus::TooLarge => ReplicaError::TooLarge,
         ReplicaStatus::HintsFull => ReplicaError::HintsFull,
         ReplicaStatus::IndexBuilding => ReplicaError::IndexBuilding,
-        ReplicaStatus::MissingBase | ReplicaStatus::Failed => ReplicaError::Other,
+        ReplicaStatus::MissingLayers | ReplicaStatus::Failed => ReplicaError::Other,
     })
 }
 

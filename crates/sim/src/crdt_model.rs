@@ -20,8 +20,10 @@ pub(crate) const MAX_COMMANDS: usize = 30;
 const TTL_US: u64 = 1_500_000;
 /// The name of the hash field that simulated clients increment.
 const COUNTER_FIELD: &[u8] = b"count";
-/// The number of commands that increment one score. A score has too few bits to track all commands.
-const COMMANDS_PER_SCORE: usize = 15;
+/// The number of scores that pairs of commands increment in turn, so that a write absorbs scores that it does not change.
+const SCORES: usize = 3;
+/// The numbers of untracked members that successive commands also write. Patches stack only if their sizes differ.
+const PADDING: [usize; 17] = [24, 24, 8, 0, 0, 2, 0, 0, 0, 4, 1, 0, 0, 0, 2, 0, 0];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Workload {
@@ -112,6 +114,16 @@ fn score(number: usize) -> Score {
     Score::from(number as i32)
 }
 
+/// Returns the member whose score the command `number` increments.
+fn incremented_member(number: usize) -> Bytes {
+    name(number / 2 % SCORES)
+}
+
+/// Returns the position of the two bits that track the command `number` in its score.
+const fn score_shift(number: usize) -> usize {
+    2 * (number / (2 * SCORES) * 2 + number % 2)
+}
+
 fn digits(bytes: Option<&Bytes>) -> i64 {
     bytes.map_or(0, |bytes| parse_integer(bytes).unwrap_or(-1))
 }
@@ -158,10 +170,9 @@ impl CrdtModel {
             (ModelOp::Add, _) if self.sets_field(number) => Command::SetFields(vec![(name(number), name(0))]),
             (ModelOp::Add, Workload::CountingField | Workload::CrashLoop) => increment_field(by),
             (ModelOp::Add, Workload::SortedSet) => Command::set_scores(vec![(name(number), score(number))]),
-            (ModelOp::Add, Workload::Scores) => Command::increment_score(
-                name(number / COMMANDS_PER_SCORE),
-                score(1 << (2 * (number % COMMANDS_PER_SCORE))),
-            ),
+            (ModelOp::Add, Workload::Scores) => {
+                Command::increment_score(incremented_member(number), score(1 << score_shift(number)))
+            }
             (ModelOp::Remove(other), Workload::SortedSet) if number.is_multiple_of(2) => {
                 let bound = ScoreBound::Included(score(other));
                 Command::RemoveScoreRange(MemberRange::Scores { min: bound, max: bound })
@@ -182,7 +193,24 @@ impl CrdtModel {
         };
         let deadline = (self.workload == Workload::Timed)
             .then_some(Command::expire(Expiry::At((START_TIME_US + now + TTL_US) / 1_000)));
-        std::iter::once(command).chain(deadline).collect()
+        std::iter::once(command).chain(deadline).chain(self.padding(number)).collect()
+    }
+
+    /// Returns the command that writes the [`PADDING`] of the command `number`.
+    fn padding(&self, number: usize) -> Option<Command> {
+        let count = PADDING[number % PADDING.len()];
+        let members = (0..count).map(|member| Bytes::from(format!("p{member}")));
+        match self.workload {
+            _ if count == 0 => None,
+            Workload::Hash => {
+                Some(Command::SetFields(members.map(|member| (member, name(number))).collect()))
+            }
+            // No range removal includes these scores.
+            Workload::SortedSet | Workload::Scores => Some(Command::set_scores(
+                members.map(|member| (member, score(MAX_COMMANDS + number))).collect(),
+            )),
+            _ => None,
+        }
     }
 
     /// Returns `true` if the command `number` adds to the key by setting a hash field.
@@ -237,9 +265,8 @@ impl CrdtModel {
             Some(Value::Hash(fields)) if self.sets_field(number) => fields.contains_key(&name(number)).into(),
             Some(Value::Set(members)) => members.contains(&name(number)).into(),
             Some(Value::SortedSet(scores)) if self.workload == Workload::Scores => {
-                let sum =
-                    scores.get(&name(number / COMMANDS_PER_SCORE)).map_or(0, |score| score.get() as i64);
-                sum >> (2 * (number % COMMANDS_PER_SCORE)) & 3
+                let sum = scores.get(&incremented_member(number)).map_or(0, |score| score.get() as i64);
+                sum >> score_shift(number) & 3
             }
             // No command may be applied twice, so 2 reports a wrong score.
             Some(Value::SortedSet(scores)) => {

@@ -81,7 +81,7 @@ pub(crate) fn run_job(job: ScriptJob, may_fail: bool, rng: &mut Rng) -> (ScriptR
     let ScriptJob { put, key, mutation, write, .. } = job;
     let outcome: Result<CrdtOutcome, PutError> = match rng.random_range(0..24) {
         0 if may_fail => Err(PutError::Overloaded),
-        1 if may_fail => Err(MutationError::ScriptTimeout { limit_ms: 100 }.into()),
+        1 if may_fail && mutation.has_scripts() => Err(MutationError::ScriptTimeout { limit_ms: 100 }.into()),
         _ => write.run_all(&mutation, interpret).map_err(PutError::from),
     };
     // The longest delays exceed both a put's timeout and the time within which a forwarded put must start.

@@ -62,7 +62,7 @@ pub struct Limits {
     pub staged_batches: usize,
     /// The maximum total size of the values held by requests that have not responded yet, in bytes.
     pub in_flight_bytes: u64,
-    /// The maximum total size of the values on which writing scripts run or wait to run, in bytes.
+    /// The maximum total size of the strings on which writing scripts run or wait to run, in bytes.
     pub script_value_bytes: u64,
     /// The maximum total size of the waiting watches, in bytes.
     pub watch_bytes: u64,
@@ -91,12 +91,25 @@ pub struct Limits {
     pub string_bytes: usize,
     /// The size in bytes from which a write to a collection stores a patch instead of a whole version.
     pub patch_base_bytes: usize,
+    /// See [`PatchPolicy::absorb_percent`](gramme_object::PatchPolicy::absorb_percent).
+    pub absorb_percent: usize,
     /// The minimum age of a tombstone before it is collected, and the interval at which a partition is checked
     /// for garbage, in milliseconds. It must not be 0, and should be the same on all nodes.
     pub gc_interval_ms: u64,
 }
 
 impl Limits {
+    /// Returns the size in bytes up to which a layer of a collection is sent along, even if the receiver probably has it.
+    pub const fn small_layer_bytes(&self) -> usize {
+        self.patch_base_bytes / 4
+    }
+
+    /// Returns the number of bytes of a collection that a write may process within a step.
+    #[must_use]
+    pub const fn inline_write_bytes(&self) -> usize {
+        self.patch_base_bytes.saturating_mul(64)
+    }
+
     /// Returns one shard's share of the node's limits, if there are 2^`bits` shards.
     ///
     /// If there are several shards, each gets twice its even share, because keys and requests may be
@@ -131,7 +144,8 @@ impl Limits {
         witnesses: 8,
         collection_bytes: gramme_object::limits::MAX_COLLECTION_BYTES,
         string_bytes: gramme_object::limits::DEFAULT_MAX_VALUE_BYTES,
-        patch_base_bytes: 4 << 10,
+        patch_base_bytes: gramme_object::PatchPolicy::DEFAULT.min_base_bytes,
+        absorb_percent: gramme_object::PatchPolicy::DEFAULT.absorb_percent,
         gc_interval_ms: 10_000,
     };
 }

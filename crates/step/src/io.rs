@@ -8,7 +8,7 @@ use bytes::Bytes;
 use gramme_api::Users;
 use gramme_base::ClusterVersion;
 use gramme_merkle::{Digest, Leaf};
-use gramme_object::{CrdtOutcome, CrdtWrite, Key, Mutation};
+use gramme_object::{CrdtOutcome, CrdtWrite, Key, Mutation, StoredObject};
 use gramme_quorum::PutError;
 use gramme_ring::change::LayoutDelta;
 use gramme_ring::{NodeId, PartitionId};
@@ -100,7 +100,7 @@ pub enum Input {
     Loaded {
         load: u64,
         /// The stored object, if there is one. A read error is never reported as a missing object.
-        result: Result<Option<Bytes>, LoadFailed>,
+        result: Result<Option<StoredObject>, LoadFailed>,
     },
     /// A scan that was requested by [`Effect::Scan`] has finished.
     Scanned {
@@ -162,13 +162,15 @@ pub enum ShardEvent {
     /// Paxos has reached consensus on the given change, which turns the current cluster layout into the next
     /// one.
     Decided(LayoutDelta),
+    /// A shard has cached large collections, for which all shards must make room.
+    CacheGrew,
     /// A shard has written the rows of an index build for a ring slice.
     IndexSliceBuilt,
     /// The rows of the index build with this number do not match the objects, so it must be replaced.
     IndexDamaged(u64),
 }
 
-/// A write that contains scripts, with the private copy of the key on which they run.
+/// A write that contains scripts or processes much of a collection, with the private copy of the key on which it runs.
 #[derive(Clone, Debug)]
 pub struct ScriptJob {
     pub put: RequestId,
@@ -219,7 +221,7 @@ pub enum ScanRange {
 /// One page of scanned rows, in hashed key order.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ScanPage {
-    pub rows: Vec<(HashedKey, Bytes)>,
+    pub rows: Vec<(HashedKey, StoredObject)>,
     /// The key to resume after, if more rows follow. This is the last row that was examined, whether or not
     /// it still exists.
     pub next: Option<HashedKey>,
@@ -233,7 +235,7 @@ impl ScanPage {
     /// Returns the first error of `load`.
     pub fn from_keys<E>(
         keys: &[HashedKey],
-        load: impl Fn(&HashedKey) -> Result<Option<Bytes>, E>,
+        load: impl Fn(&HashedKey) -> Result<Option<StoredObject>, E>,
     ) -> Result<Self, E> {
         const MAX_BYTES: usize = 1 << 20;
         let mut rows = Vec::new();
@@ -348,10 +350,11 @@ pub enum BatchOp {
         hashed_key: HashedKey,
         /// The object's contribution to its Merkle leaf.
         digest: Digest,
-        /// The encoded object.
-        object: Bytes,
+        object: StoredObject,
+        /// The IDs of the layers that the key has had so far. The disk keeps those that `object` has, and deletes the others.
+        old_layers: Vec<u128>,
     },
-    /// Deletes the row of a key.
+    /// Deletes the row of a key, with its layers.
     Removed { hashed_key: HashedKey },
     /// Stores a row of a secondary index.
     IndexRow(IndexRow),
@@ -411,7 +414,12 @@ impl BatchOp {
     #[must_use]
     pub fn size(&self) -> u64 {
         let bytes = match self {
-            Self::Object { hashed_key, object, .. } => hashed_key.key.as_bytes().len() + object.len(),
+            Self::Object { hashed_key, object, old_layers, .. } => {
+                let added = object.layers().iter().filter(|layer| !old_layers.contains(&layer.id));
+                hashed_key.key.as_bytes().len()
+                    + object.head().len()
+                    + added.map(|layer| layer.bytes.len()).sum::<usize>()
+            }
             Self::Removed { hashed_key } => hashed_key.key.as_bytes().len(),
             Self::IndexRow(row) | Self::IndexRowRemoved(row) => row.row.len(),
             Self::Partition { record, .. } => record.len(),

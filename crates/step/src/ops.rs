@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use gramme_api::{HashedKey, Namespace, ScanBound, Scope, digest_of};
 use gramme_merkle::Digest;
-use gramme_object::{Ballot, IncomingObject, Key, Object, PartialObject, Projection, WholeObject};
+use gramme_object::{Ballot, IncomingObject, Key, Object, PartialObject, StoredObject, WholeObject};
 use gramme_quorum::ReplicaPosition;
 use gramme_ring::change::LayoutId;
 use gramme_ring::{NodeId, PartitionId};
@@ -16,6 +16,7 @@ use gramme_wire::peer::{
 };
 use smallvec::SmallVec;
 
+use crate::config::Limits;
 use crate::ids::{BatchSeq, RequestId};
 use crate::io::{LoadFailed, ScanPage, ScanRange};
 use crate::step_context::StepContext;
@@ -34,8 +35,8 @@ pub enum DurabilityLevel {
 #[derive(Clone, Debug)]
 pub struct CachedObject {
     pub object: Arc<Object>,
-    /// The encoded form of `object`, or empty if the key has no row.
-    pub stored: Bytes,
+    /// The stored form of `object`, which is empty if the key has no row.
+    pub stored: StoredObject,
     /// The object's contribution to its Merkle leaf, if it has been computed.
     pub digest: Option<Digest>,
     /// The last write batch submitted for this cached key, and the durability that the batch must reach
@@ -65,7 +66,14 @@ impl CachedObject {
     /// Creates a cache entry for an object that is only returned to readers and is not stored in this form.
     pub fn from_object(object: Object) -> Self {
         let stored = if object.is_empty() { Bytes::new() } else { object.encode().into() };
-        Self { object: Arc::new(object), stored, digest: None, staged: None }
+        Self { object: Arc::new(object), stored: stored.into(), digest: None, staged: None }
+    }
+
+    /// Returns the entry for the key's next state. `encoded` is the encoding of `object`, if the caller has it.
+    #[must_use]
+    pub fn replaced_by(&self, mut object: Arc<Object>, encoded: Option<Bytes>, limits: &Limits) -> Self {
+        let stored = self.stored.replaced_by(&mut object, encoded, limits.patch_base_bytes);
+        Self { object, stored, digest: None, staged: None }
     }
 }
 
@@ -90,8 +98,8 @@ pub struct ReadWaiter {
 #[derive(Clone, Debug)]
 pub struct ObjectSnapshot {
     pub object: Arc<Object>,
-    /// The encoded form of `object`, or empty if the key has no row.
-    pub stored: Bytes,
+    /// The stored form of `object`, which is empty if the key has no row.
+    pub stored: StoredObject,
     /// The additional information that the reader requested along with the object.
     pub extras: Option<Box<ReadReplyExtras>>,
 }
@@ -103,28 +111,47 @@ impl ObjectSnapshot {
         Self { object, stored, extras: None }
     }
 
-    /// Returns the object without the values that are larger than `limit` bytes, except those of the versions
-    /// `wanted`, or `None` if nothing is omitted.
+    /// Returns the object without the values that are larger than `limit` bytes, except those that `request` fetches, or
+    /// `None` if nothing is omitted.
     ///
-    /// Omits nothing if a wanted version is no longer live. The reader then needs its successor, and if it had to
-    /// ask again, it might never catch up with a key that is written often.
-    pub fn omit_large_values(&self, limit: usize, wanted: &[Dot]) -> Option<PartialObject> {
-        if self.stored.len() <= limit || !wanted.iter().all(|dot| self.object.versions().is_live(*dot)) {
-            return None;
-        }
-        self.object.omit_large_values(limit, wanted)
-    }
-
-    /// Adds an excerpt for `projection` to the extras, and returns the object without the values that are larger than
-    /// `limit` bytes. Does nothing if there is no such value or the object has no excerpt.
-    pub fn add_excerpt(&mut self, limit: usize, projection: &Projection) -> Option<PartialObject> {
+    /// A fetch includes the versions that the reader does not know yet. If the reader had to ask again, it might never catch
+    /// up with a key that is written often.
+    pub fn omit_large_values(&self, limit: usize, request: Option<&ReadExtras>) -> Option<PartialObject> {
         if self.stored.len() <= limit {
             return None;
         }
-        let excerpt = self.object.excerpt(projection)?;
-        let partial = self.omit_large_values(limit, &[])?;
+        let mut kept = Vec::new();
+        if let Some(ReadExtras { dots, known: Some(known), .. }) = request {
+            kept.extend(
+                self.object.versions().dots().filter(|dot| dots.contains(dot) || !known.covers(*dot)),
+            );
+        }
+        self.object.omit_large_values(limit, &kept)
+    }
+
+    /// Adds the excerpt that `request` asks for to the extras, and returns the object without the values that are larger than
+    /// `limit` bytes. Does nothing if there is no such value or the object has no excerpt.
+    pub fn add_excerpt(&mut self, limit: usize, request: &ReadExtras) -> Option<PartialObject> {
+        let projection = request.projection.as_ref()?;
+        if self.stored.len() <= limit {
+            return None;
+        }
+        let excerpt = match &request.merged {
+            Some(replies) => self.merged_with(replies)?.excerpt(projection)?,
+            None => self.object.excerpt(projection)?,
+        };
+        let partial = self.omit_large_values(limit, None)?;
         self.extras.get_or_insert_default().excerpt = Some(excerpt);
         Some(partial)
+    }
+
+    /// Returns the merge of the object with the encoded `replies` of other replicas, or `None` if a layer is missing.
+    fn merged_with(&self, replies: &Bytes) -> Option<Object> {
+        let superseded = &self.extras.as_ref()?.superseded;
+        let replies = IncomingObject::decode(replies.clone()).ok()?;
+        let mut merged = replies.complete(&self.object, |dot| superseded.contains(&dot)).ok()?;
+        merged.merge(&self.object);
+        Some(merged.filter_versions(|dot| !superseded.contains(dot)))
     }
 }
 
@@ -284,8 +311,8 @@ pub type NewDots = SmallVec<[Dot; 1]>;
 pub struct StagedUpdate<'a> {
     pub old: &'a CachedObject,
     pub object: Arc<Object>,
-    /// The encoded form of `object`.
-    pub stored: Bytes,
+    /// The encoding of `object`, if the writer already has it.
+    pub encoded: Option<Bytes>,
     /// The dots that this update adds to the partition's set of seen writes.
     pub new_dots: NewDots,
     pub level: DurabilityLevel,
@@ -307,7 +334,7 @@ pub enum KeyOp {
     Coordinate(RequestId),
     /// Promise a proposer's ballot, and return the version of a strict key or store `write`.
     Strict { reply_to: ReplyTo, ballot: Ballot, write: Option<Box<WholeObject>> },
-    /// Delete a delivered hint, unless it has changed since it was sent.
+    /// Delete a delivered hint, unless it no longer has this [head](StoredObject::head).
     DeleteHint(Bytes),
     /// Drop the versions that another replica has seen superseded, if its current versions (`successors`) have been
     /// merged, and notify the writer.
@@ -378,7 +405,7 @@ impl ScanWaiter {
 pub enum CommitWaiter {
     Read(ReadWaiter, HashedKey, ObjectSnapshot),
     ReadHint(u64, CachedObject),
-    Write(WriteWaiter, ReplicaStatus, Superseded),
+    Write(WriteWaiter, ReplicaStatus, Rejection),
     /// An object cache entry that may be evicted once the given write batch is durable, unless a later batch
     /// has changed its key.
     CacheEntry(HashedKey, BatchSeq),
@@ -386,13 +413,18 @@ pub enum CommitWaiter {
     Scan(u64, ScanRange, Option<HashedKey>, usize),
 }
 
-/// The versions of a write that were rejected because they are already superseded.
-#[derive(Clone, Debug, Default)]
-pub struct Superseded {
-    /// The versions that this replica had already seen and superseded.
-    pub dots: Vec<Dot>,
-    /// The encoded object that superseded the versions. A replica must merge it before dropping them.
-    pub object: Bytes,
+/// The versions because of which a replica has rejected a write, or a part of it.
+#[derive(Clone, Debug)]
+pub enum Rejection {
+    None,
+    /// The replica has already seen the versions `dots` superseded. In the reply to a repair, `object` is the encoded
+    /// object that superseded them, which the sender must merge before dropping them.
+    Superseded {
+        dots: Vec<Dot>,
+        object: Bytes,
+    },
+    /// The replica lacks these withheld layers, and has stored nothing.
+    MissingLayers(Vec<Dot>),
 }
 
 /// A finished operation reported by the shard store.
@@ -402,9 +434,8 @@ pub enum Completion {
     Loaded { put: RequestId, result: Result<(), LoadFailed> },
     /// A local read of a key has finished, either with an error or with a state that a crash cannot undo.
     Read { reader: ReadWaiter, hashed_key: HashedKey, result: Result<ObjectSnapshot, LoadFailed> },
-    /// A write reached the requested durability or failed. `superseded` lists its versions that were already
-    /// superseded.
-    Written { writer: WriteWaiter, status: ReplicaStatus, superseded: Superseded },
+    /// A write reached the requested durability or failed.
+    Written { writer: WriteWaiter, status: ReplicaStatus, rejection: Rejection },
     /// A sweep found a strict key that can be collected only after its proposer has written it again.
     NeedsRewrite(HashedKey),
     /// A page of rows has been scanned.

@@ -11,6 +11,8 @@ use gramme_object::Object;
 ///
 /// A CRDT value contains metadata, which can grow even if an element is removed.
 const MAX_METADATA_GROWTH_BYTES: usize = 256;
+/// The size above which a pass over a collection's members would stall the worker.
+const MAX_VISITED_BYTES: usize = 64 << 10;
 
 /// The effect of a write on the disk space that a key uses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -24,20 +26,48 @@ pub enum SpaceUse {
 }
 
 impl SpaceUse {
+    /// Returns the most favorable effect of replacing a key's stored state `old` with values of at least `after` bytes.
+    #[must_use]
+    pub fn at_least(old: &Object, after: usize) -> Self {
+        let before = value_bytes(old);
+        if after < before / 2 {
+            Self::Frees
+        } else if old.has_value() && after <= before + MAX_METADATA_GROWTH_BYTES {
+            Self::Rewrites
+        } else {
+            Self::Adds
+        }
+    }
+
     /// Returns the effect of replacing a key's stored state `old` with `new`.
     pub(crate) fn of(old: &Object, new: &Object) -> Self {
         let before = value_bytes(old);
         let after = value_bytes(new);
         if !new.has_value() || after < before / 2 {
             Self::Frees
-        } else if old.has_value()
-            && (after <= before
-                || after <= before + MAX_METADATA_GROWTH_BYTES && new.data_bytes() <= old.data_bytes())
-        {
+        } else if old.has_value() && (after <= before || adds_only_metadata(old, new)) {
             Self::Rewrites
         } else {
             Self::Adds
         }
+    }
+}
+
+/// Returns `true` if `new`, whose encoding is larger than that of `old`, counts as having no more data.
+fn adds_only_metadata(old: &Object, new: &Object) -> bool {
+    // The size of a collection excludes the order that it gains as a base. It would also exclude concurrent versions.
+    let is_whole_collection = new.siblings().len() == 1 && new.collection_bytes() > 0;
+    let has_similar_size = value_bytes(new) <= value_bytes(old) + MAX_METADATA_GROWTH_BYTES
+        || is_whole_collection
+            && new.collection_bytes() <= old.collection_bytes() + MAX_METADATA_GROWTH_BYTES;
+    if !has_similar_size {
+        return false;
+    }
+    let [before, after] = [old, new].map(Object::collection_len);
+    if value_bytes(new) > MAX_VISITED_BYTES && before.or(after).is_some() {
+        after <= before
+    } else {
+        new.data_bytes() <= old.data_bytes()
     }
 }
 

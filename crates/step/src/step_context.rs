@@ -19,13 +19,15 @@ use crate::config::{Config, Limits};
 use crate::hybrid_clock::HybridClock;
 use crate::ids::{BatchSeq, Instant, RequestId};
 use crate::io::{BatchOp, ClientRequestId, Effect, Input, Now, ShardEvent};
-use crate::ops::{CommitWaiter, Completion, DurabilityLevel, ReplyTo, Superseded, WriteWaiter, done_status};
+use crate::ops::{CommitWaiter, Completion, DurabilityLevel, Rejection, ReplyTo, WriteWaiter, done_status};
 use crate::space_use::SpaceUse;
 use crate::timers::{Timer, Timers};
 
 const ID_STRIDE: u64 = MAX_SHARDS as u64;
 /// The time to live of a reply to another node, in microseconds.
 const REPLY_TTL_US: u64 = 10_000_000;
+/// How long an awaited disk sync may lag before new puts are rejected, in microseconds.
+const MAX_DISK_LAG_US: u64 = 1_000_000;
 
 /// Work that a shard queues to be handled for the whole node: an input, a finished store operation or a
 /// timer.
@@ -393,7 +395,7 @@ impl StepContext {
     /// Commits metadata rows and notifies `writer` once they are durable.
     pub fn commit_and_notify(&mut self, rows: Vec<BatchOp>, level: DurabilityLevel, writer: WriteWaiter) {
         let sequence = self.commit(rows, level, Priority::Foreground);
-        self.notify_when_durable(sequence, level, writer, done_status(level), Superseded::default());
+        self.notify_when_durable(sequence, level, writer, done_status(level), Rejection::None);
     }
 
     /// Returns the sequence number of a batch that reaches the durability `level` only after all writes
@@ -412,7 +414,7 @@ impl StepContext {
     /// durability `level`.
     pub fn notify_after_barrier(&mut self, writer: WriteWaiter, level: DurabilityLevel) {
         let sequence = self.barrier(level);
-        self.notify_when_durable(sequence, level, writer, done_status(level), Superseded::default());
+        self.notify_when_durable(sequence, level, writer, done_status(level), Rejection::None);
     }
 
     /// Records that the batches up to `written` and `synced` are durable, and reports their latency to the
@@ -431,6 +433,16 @@ impl StepContext {
         self.oldest_unsynced_at.map_or(0, |since| self.now.monotonic.since(since))
     }
 
+    /// Returns `true` if a foreground batch has been waiting for the disk for so long that new puts must be rejected.
+    pub fn is_disk_lagging(&self) -> bool {
+        self.commit_lag_us() >= MAX_DISK_LAG_US
+    }
+
+    /// Returns `true` if the disk is lagging and its queue is full. Periodic work must then add no batch.
+    pub fn is_disk_stalled(&self) -> bool {
+        self.is_disk_lagging() && self.commits.is_full(&self.limits, Priority::Foreground, 0, 0)
+    }
+
     /// Returns the longest foreground commit since the previous call, including unfinished ones, in microseconds.
     pub fn take_write_latency(&mut self) -> u64 {
         std::mem::take(&mut self.longest_commit_us).max(self.commit_lag_us())
@@ -445,25 +457,24 @@ impl StepContext {
         level: DurabilityLevel,
         writer: WriteWaiter,
         status: ReplicaStatus,
-        superseded: Superseded,
+        rejection: Rejection,
     ) {
         if self.commits.is_durable(sequence, level) {
-            self.notify_superseded(writer, status, superseded);
+            self.notify_with(writer, status, rejection);
         } else if !matches!(writer, WriteWaiter::None) {
-            self.commits.wait(sequence, level, CommitWaiter::Write(writer, status, superseded));
+            self.commits.wait(sequence, level, CommitWaiter::Write(writer, status, rejection));
         }
     }
 
     /// Queues a notification of a write's `status` for `writer`, the requester that is waiting for it.
     pub fn notify(&mut self, writer: WriteWaiter, status: ReplicaStatus) {
-        self.notify_superseded(writer, status, Superseded::default());
+        self.notify_with(writer, status, Rejection::None);
     }
 
-    /// Queues a notification for the waiting `writer` with its write's `status` and the versions that were
-    /// rejected as already superseded.
-    pub fn notify_superseded(&mut self, writer: WriteWaiter, status: ReplicaStatus, superseded: Superseded) {
+    /// Queues a notification for the waiting `writer` with its write's `status` and `rejection`.
+    pub fn notify_with(&mut self, writer: WriteWaiter, status: ReplicaStatus, rejection: Rejection) {
         if !matches!(writer, WriteWaiter::None) {
-            self.completions.push_back(Completion::Written { writer, status, superseded });
+            self.completions.push_back(Completion::Written { writer, status, rejection });
         }
     }
 }

@@ -44,7 +44,7 @@ fn main() -> Result<(), Box<dyn Error>> {
 
     let opened = Store::open(&path, options, Hooks::on_commit(|_| ()))?;
     println!("no corruption: {}, at batch {}", opened.corrupt_partitions.is_empty(), opened.last_sequence);
-    println!("{:?}", opened.store.get(&name)?);
+    println!("{:?}", opened.store.get(&name)?.map(|row| row.value));
     opened.store.close();
     Ok(())
 }
@@ -58,7 +58,12 @@ fn batch(name: &RowKey, value: &'static str) -> WriteBatch {
     let mut leaf = Leaf::default();
     leaf.replace(None, Some(digest));
     WriteBatch::new(vec![
-        BatchOp::PutObject { name: name.clone(), digest, value: Bytes::from_static(value.as_bytes()) },
+        BatchOp::PutObject {
+            name: name.clone(),
+            digest,
+            value: Bytes::from_static(value.as_bytes()),
+            layers: Box::default(),
+        },
         BatchOp::Leaf { partition, number, leaf },
         BatchOp::Partition { partition, total: leaf, record: Bytes::from_static(b"ours") },
     ])

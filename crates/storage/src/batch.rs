@@ -9,23 +9,19 @@
 //!    | 5 partition delta  partition | u64 count | u128 sum | u32 length, delta
 //!    | 6 meta             u32 length, name | u32 length, value
 //!    | 7 split            partition
-//!    | 8 put by reference name | u128 digest | u64 XXH3 of the value | u32 length, head
-//!                         | u32 offset | u32 length | u32 length, tail
+//!    | 8 put with layers  name | u128 digest | u32 length, value | u32 count | layer*
 //!    | 9 test-next        (only in `ClusterVersion::TEST_NEXT`)
 //! name      = u8 namespace: 1 data, 2 hint (then u64 target), 3 index | u64 hash | u32 length, key
+//! layer     = u128 ID | u8: 0 kept, 1 new | u32 length | if new: bytes
 //! partition = u32 prefix | u8 depth
 //! ```
-//!
-//! The value of operation 8 is the head, a range of the key's previous row, and the tail (`reference.rs`).
 
 use bytes::{Buf, BufMut, Bytes, TryGetError};
 use gramme_base::{ClusterVersion, Codec, DecodeError};
 use gramme_merkle::{Digest, Leaf};
 use gramme_ring::PartitionId;
-use xxhash_rust::xxh3::xxh3_64;
 
-use crate::buffer::Buffer;
-use crate::reference::{PreviousRows, find_shared_range};
+use crate::layers::{self, Layer};
 
 /// The namespace of a row: regular data, a hint for another node, or a secondary index.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -61,10 +57,12 @@ pub enum BatchOp {
         name: RowKey,
         /// The object's contribution to its Merkle leaf.
         digest: Digest,
-        /// The encoded object.
+        /// The encoded object, without its layers.
         value: Bytes,
+        /// All layers of the object. Any others that the key has are removed.
+        layers: Box<[Layer]>,
     },
-    /// Removes an object.
+    /// Removes an object and its layers.
     DeleteObject { name: RowKey },
     /// Sets the value of a Merkle leaf.
     Leaf {
@@ -119,8 +117,6 @@ pub struct WriteBatch {
 pub(crate) enum BatchDecodeError {
     /// The bytes are not a valid batch.
     Malformed,
-    /// A value refers to a row that is missing or has other contents.
-    MissingRow,
     /// The batch has a version or a tag that this program does not know.
     Newer,
 }
@@ -149,11 +145,13 @@ impl WriteBatch {
         self.ops.iter().map(BatchOp::required_version).fold(self.version, Ord::max)
     }
 
-    /// Returns the approximate size of the batch in bytes, with all rows counted in full.
+    /// Returns the approximate size of the batch in bytes.
     pub(crate) fn size(&self) -> usize {
         const OP_OVERHEAD_BYTES: usize = 40;
         let payload = |op: &BatchOp| match op {
-            BatchOp::PutObject { name, value, .. } => name.key.len() + value.len(),
+            BatchOp::PutObject { name, value, layers, .. } => {
+                name.key.len() + value.len() + layers::memory_of(layers)
+            }
             BatchOp::DeleteObject { name } => name.key.len(),
             BatchOp::Partition { record, .. } => record.len(),
             BatchOp::PartitionDelta { delta, .. } => delta.len(),
@@ -163,35 +161,20 @@ impl WriteBatch {
         OP_OVERHEAD_BYTES * (1 + self.ops.len()) + self.ops.iter().map(payload).sum::<usize>()
     }
 
-    pub(crate) fn encode(&self, out: &mut Vec<u8>, previous: &mut PreviousRows) {
+    pub(crate) fn encode(&self, out: &mut Vec<u8>) {
         self.required_version().encode_to(out);
         out.put_u32_le(self.ops.len() as u32);
         for op in &self.ops {
-            op.encode(out, previous);
+            op.encode(out);
         }
-    }
-
-    /// Decodes a batch. `buffer` must contain the preceding batches, to which this one may refer.
-    pub(crate) fn decode(bytes: &Bytes, buffer: &Buffer) -> Result<Self, BatchDecodeError> {
-        Self::parse(bytes, Some(buffer), Err)
-    }
-
-    /// Decodes a batch that follows a lost one, without the rows that refer to lost rows.
-    pub(crate) fn salvage(bytes: &Bytes, buffer: &Buffer) -> Result<Self, BatchDecodeError> {
-        Self::parse(bytes, Some(buffer), |_| Ok(()))
     }
 
     /// Returns `true` if an encoded batch has a version or a tag that this program does not know.
     pub(crate) fn is_newer(bytes: &Bytes) -> bool {
-        matches!(Self::parse(bytes, None, Err), Err(BatchDecodeError::Newer))
+        matches!(Self::decode(bytes), Err(BatchDecodeError::Newer))
     }
 
-    /// Decodes a batch. Without a `buffer`, references are not resolved, and their values are empty.
-    fn parse(
-        bytes: &Bytes,
-        buffer: Option<&Buffer>,
-        on_missing_row: fn(BatchDecodeError) -> Result<(), BatchDecodeError>,
-    ) -> Result<Self, BatchDecodeError> {
+    pub(crate) fn decode(bytes: &Bytes) -> Result<Self, BatchDecodeError> {
         let mut rest = bytes.clone();
         let version: ClusterVersion = get(&mut rest)?;
         ClusterVersion::TEST_NEXT.check_readable(version)?;
@@ -201,14 +184,9 @@ impl WriteBatch {
         }
         let mut ops = Vec::new();
         for _ in 0..count {
-            match BatchOp::decode(&mut rest, &ops, buffer) {
-                Ok(op) => {
-                    version.check_readable(op.required_version())?;
-                    ops.push(op);
-                }
-                Err(error @ BatchDecodeError::MissingRow) => on_missing_row(error)?,
-                Err(error) => return Err(error),
-            }
+            let op = BatchOp::decode(&mut rest)?;
+            version.check_readable(op.required_version())?;
+            ops.push(op);
         }
         if rest.is_empty() { Ok(Self { version, ops }) } else { Err(BatchDecodeError::Malformed) }
     }
@@ -220,23 +198,18 @@ impl BatchOp {
         if matches!(self, Self::TestNext) { ClusterVersion::TEST_NEXT } else { ClusterVersion::FIRST }
     }
 
-    fn encode(&self, out: &mut Vec<u8>, previous: &mut PreviousRows) {
+    fn encode(&self, out: &mut Vec<u8>) {
         match self {
-            Self::PutObject { name, digest, value } => {
-                let shared =
-                    previous.replace(name, Some(value)).and_then(|old| find_shared_range(&old, value));
-                out.put_u8(if shared.is_some() { 8 } else { 1 });
+            Self::PutObject { name, digest, value, layers } => {
+                out.put_u8(if layers.is_empty() { 1 } else { 8 });
                 name.encode_to(out);
                 out.put_u128_le(digest.0);
-                let Some((offset, range)) = shared else { return put_bytes(out, value) };
-                out.put_u64_le(xxh3_64(value));
-                put_bytes(out, &value[..range.start]);
-                out.put_u32_le(offset as u32);
-                out.put_u32_le(range.len() as u32);
-                put_bytes(out, &value[range.end..]);
+                put_bytes(out, value);
+                if !layers.is_empty() {
+                    put_layers(out, layers);
+                }
             }
             Self::DeleteObject { name } => {
-                previous.replace(name, None);
                 out.put_u8(2);
                 name.encode_to(out);
             }
@@ -263,13 +236,13 @@ impl BatchOp {
         }
     }
 
-    /// Decodes the operation that follows `earlier` in its batch.
-    fn decode(rest: &mut Bytes, earlier: &[Self], buffer: Option<&Buffer>) -> Result<Self, BatchDecodeError> {
+    fn decode(rest: &mut Bytes) -> Result<Self, BatchDecodeError> {
         Ok(match rest.try_get_u8()? {
-            1 => Self::PutObject {
+            tag @ (1 | 8) => Self::PutObject {
                 name: get(rest)?,
                 digest: Digest(rest.try_get_u128_le()?),
                 value: get_bytes(rest)?,
+                layers: if tag == 8 { get_layers(rest)? } else { Box::default() },
             },
             2 => Self::DeleteObject { name: get(rest)? },
             3 => Self::Leaf { partition: get(rest)?, number: rest.try_get_u32_le()?, leaf: get_leaf(rest)? },
@@ -281,37 +254,34 @@ impl BatchOp {
             },
             6 => Self::Meta { name: get_bytes(rest)?, value: get_bytes(rest)? },
             7 => Self::Split { partition: get(rest)? },
-            8 => {
-                let name: RowKey = get(rest)?;
-                let digest = Digest(rest.try_get_u128_le()?);
-                let in_batch = earlier.iter().rev().find_map(|op| match op {
-                    Self::PutObject { name: other, value, .. } if *other == name => Some(Some(value)),
-                    Self::DeleteObject { name: other } if *other == name => Some(None),
-                    _ => None,
-                });
-                let old = buffer.map(|buffer| {
-                    in_batch.unwrap_or_else(|| buffer.active_row(&name)).map_or(&[][..], |old| old)
-                });
-                let value = resolve_reference(rest, old)?;
-                Self::PutObject { name, digest, value }
-            }
             9 => Self::TestNext,
             _ => return Err(BatchDecodeError::Newer),
         })
     }
 }
 
-/// Decodes a value that refers to a range of the row `old`, and verifies its checksum. Without `old`, only skips it.
-fn resolve_reference(rest: &mut Bytes, old: Option<&[u8]>) -> Result<Bytes, BatchDecodeError> {
-    let checksum = rest.try_get_u64_le()?;
-    let head = get_bytes(rest)?;
-    let offset = rest.try_get_u32_le()? as usize;
-    let length = rest.try_get_u32_le()? as usize;
-    let tail = get_bytes(rest)?;
-    let Some(old) = old else { return Ok(Bytes::new()) };
-    let shared = old.get(offset..).and_then(|old| old.get(..length)).ok_or(BatchDecodeError::MissingRow)?;
-    let value = [&head[..], shared, &tail[..]].concat();
-    if xxh3_64(&value) == checksum { Ok(value.into()) } else { Err(BatchDecodeError::MissingRow) }
+fn put_layers(out: &mut Vec<u8>, layers: &[Layer]) {
+    out.put_u32_le(layers.len() as u32);
+    for layer in layers {
+        out.put_u128_le(layer.id);
+        out.put_u8(u8::from(layer.bytes.is_some()));
+        out.put_u32_le(layer.length);
+        out.extend_from_slice(layer.bytes.as_deref().unwrap_or_default());
+    }
+}
+
+fn get_layers(rest: &mut Bytes) -> Result<Box<[Layer]>, BatchDecodeError> {
+    let mut layers = Vec::new();
+    for _ in 0..rest.try_get_u32_le()? {
+        let id = rest.try_get_u128_le()?;
+        layers.push(match rest.try_get_u8()? {
+            0 => Layer::kept(id, rest.try_get_u32_le()? as usize),
+            // A reader may hold a layer for long, which must not keep the log segment in memory.
+            1 => Layer::new(id, Bytes::copy_from_slice(&get_bytes(rest)?)),
+            _ => return Err(BatchDecodeError::Newer),
+        });
+    }
+    Ok(layers.into())
 }
 
 fn get<T: Codec>(rest: &mut Bytes) -> Result<T, BatchDecodeError> {
@@ -357,11 +327,17 @@ mod tests {
         WriteBatch {
             version: ClusterVersion::FIRST,
             ops: vec![
-                BatchOp::PutObject { name: name(Namespace::Data, "k"), digest: Digest(4), value: "v".into() },
+                BatchOp::PutObject {
+                    name: name(Namespace::Data, "k"),
+                    digest: Digest(4),
+                    value: "v".into(),
+                    layers: Box::default(),
+                },
                 BatchOp::PutObject {
                     name: name(Namespace::Hint(9), "k"),
                     digest: Digest(4),
                     value: "h".into(),
+                    layers: Box::default(),
                 },
                 BatchOp::DeleteObject { name: name(Namespace::Data, "gone") },
                 BatchOp::Leaf { partition, number: 5, leaf },
@@ -376,8 +352,8 @@ mod tests {
     #[test]
     fn batch_format_matches_golden_file() {
         let hex = |batch: WriteBatch| {
-            let bytes = encode(&batch, &Buffer::default());
-            assert_eq!(WriteBatch::decode(&bytes, &Buffer::default()), Ok(batch));
+            let bytes = encode(&batch);
+            assert_eq!(WriteBatch::decode(&bytes), Ok(batch));
             bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>()
         };
         assert_eq!(hex(batch()), include_str!("../tests/golden/batch-1.hex").trim());
@@ -386,75 +362,29 @@ mod tests {
         assert_eq!(hex(WriteBatch::new(vec![split])), "0101000000070600000004");
         let next = WriteBatch { version: ClusterVersion::TEST_NEXT, ops: vec![BatchOp::TestNext] };
         assert_eq!(hex(next), "020100000009");
-        // A reference follows the row that it refers to.
-        let row = [&b"h"[..], &[0; 4_096][..], &b"t"[..]].concat();
-        let checksum = xxh3_64(&row).swap_bytes();
-        let reference = format!(
-            "08 01 0100000000000000 010000006b 04{:030} {checksum:016x} 0100000068 01000000 ff0f0000 020000000074",
+        let layers = [Layer::kept(2, 3), Layer::new(5, "l".into())].into();
+        let put =
+            BatchOp::PutObject { name: RowKey::default(), digest: Digest(4), value: "v".into(), layers };
+        let expected = format!(
+            "0101000000 08 01{0:024} 04{0:030} 0100000076 02000000 02{0:030} 00 03000000 05{0:030} 01 010000006c",
             0
         );
-        let both = hex(WriteBatch::new(vec![put(Namespace::Data, &[0; 4_096]), put(Namespace::Data, &row)]));
-        assert!(both.ends_with(&reference.replace(' ', "")));
+        assert_eq!(hex(WriteBatch::new(vec![put])), expected.replace(' ', ""));
     }
 
-    fn encode(batch: &WriteBatch, buffer: &Buffer) -> Bytes {
+    fn encode(batch: &WriteBatch) -> Bytes {
         let mut bytes = Vec::new();
-        batch.encode(&mut bytes, &mut PreviousRows::new(buffer, std::iter::once(batch)));
+        batch.encode(&mut bytes);
         bytes.into()
-    }
-
-    fn put(namespace: Namespace, value: &[u8]) -> BatchOp {
-        let name = RowKey { namespace, hash: 1, key: "k".into() };
-        BatchOp::PutObject { name, digest: Digest(4), value: Bytes::copy_from_slice(value) }
-    }
-
-    fn buffer_with(ops: Vec<BatchOp>) -> Buffer {
-        let mut buffer = Buffer::default();
-        buffer.apply(1, WriteBatch::new(ops));
-        buffer
-    }
-
-    #[test]
-    fn reference_is_rejected_without_its_row() {
-        let batch = WriteBatch::new(vec![put(Namespace::Data, &[1; 5_000])]);
-        let buffer = buffer_with(batch.ops.clone());
-        let bytes = encode(&batch, &buffer);
-        assert!(bytes.len() < 100);
-        assert_eq!(WriteBatch::decode(&bytes, &buffer), Ok(batch));
-        for other in [
-            put(Namespace::Data, &[2; 5_000]),
-            put(Namespace::Data, &[1; 4_999]),
-            put(Namespace::Hint(9), &[1; 5_000]),
-        ] {
-            assert_eq!(
-                WriteBatch::decode(&bytes, &buffer_with(vec![other])),
-                Err(BatchDecodeError::MissingRow)
-            );
-        }
-    }
-
-    #[test]
-    fn replaced_or_frozen_row_is_not_referred_to() {
-        let large = put(Namespace::Data, &[1; 5_000]);
-        let mut buffer = buffer_with(vec![large.clone()]);
-        let name = RowKey { namespace: Namespace::Data, hash: 1, key: "k".into() };
-        for between in [BatchOp::DeleteObject { name }, put(Namespace::Data, b"small")] {
-            let batch = WriteBatch::new(vec![between, large.clone()]);
-            assert_eq!(WriteBatch::decode(&encode(&batch, &buffer), &buffer), Ok(batch));
-        }
-        buffer.freeze(gramme_log::raw::Position::default());
-        let batch = WriteBatch::new(vec![large]);
-        assert_eq!(WriteBatch::decode(&encode(&batch, &buffer), &Buffer::default()), Ok(batch));
     }
 
     #[test]
     fn truncated_batch_is_rejected() {
-        let buffer = Buffer::default();
-        let bytes = encode(&batch(), &buffer);
-        assert_eq!(WriteBatch::decode(&bytes, &buffer), Ok(batch()));
+        let bytes = encode(&batch());
+        assert_eq!(WriteBatch::decode(&bytes), Ok(batch()));
         for end in 0..bytes.len() {
             assert_eq!(
-                WriteBatch::decode(&bytes.slice(..end), &buffer),
+                WriteBatch::decode(&bytes.slice(..end)),
                 Err(BatchDecodeError::Malformed),
                 "truncated at {end}"
             );

@@ -18,15 +18,8 @@ use gramme_ring::PartitionId;
 
 use crate::batch::{BatchOp, Namespace, RowKey, WriteBatch};
 use crate::index_gaps::IndexGaps;
+use crate::layers;
 use crate::object_map::{BufferedRow, ObjectMap};
-
-/// The result of looking up a row in the object buffer. Only `Miss` requires an engine lookup.
-#[derive(Clone, Debug)]
-pub(crate) enum BufferLookup {
-    Hit(Bytes),
-    Absent,
-    Miss,
-}
 
 /// A partition's in-memory metadata: its latest full record, the incremental changes since, and its key count
 /// and digest sum.
@@ -57,8 +50,6 @@ pub(crate) struct Memtable {
     /// The size of those partitions' rows, each of which a checkpoint writes in full.
     partition_bytes: u64,
     bytes: u64,
-    /// The total size of the objects that were written to this memtable, including overwritten ones.
-    written_bytes: u64,
 }
 
 /// The state that a checkpoint writes to the engine and the manifest.
@@ -81,6 +72,8 @@ pub(crate) struct Buffer {
     pub(crate) partitions: HashMap<PartitionId, PartitionState>,
     /// The sequence number of the last applied batch.
     pub(crate) sequence: u64,
+    /// The number of times that the buffer has been frozen.
+    pub(crate) freezes: u64,
     pub(crate) index_gaps: IndexGaps,
 }
 
@@ -96,11 +89,12 @@ impl Buffer {
 
     fn apply_op(&mut self, op: BatchOp) {
         match op {
-            BatchOp::PutObject { name, digest, value } => {
+            BatchOp::PutObject { name, digest, value, layers } => {
                 if name.namespace == Namespace::Index {
                     self.index_gaps.on_insert(&name);
                 }
-                self.active.insert(name, BufferedRow::Data { digest, value });
+                let row = self.active.supply_layers(&name, BufferedRow::Data { digest, value, layers });
+                self.active.insert(name, row);
             }
             BatchOp::DeleteObject { name } => {
                 if name.namespace == Namespace::Index {
@@ -156,21 +150,17 @@ impl Buffer {
         };
     }
 
-    /// Looks up an object's row without querying the engine.
-    pub(crate) fn get(&self, name: &RowKey) -> BufferLookup {
+    /// Looks up an object's row. Returns `None` if that requires an engine lookup.
+    pub(crate) fn get(&self, name: &RowKey) -> Option<BufferedRow> {
         let frozen = || self.frozen.as_ref().and_then(|frozen| frozen.objects.get(name));
-        match self.active.objects.get(name).or_else(frozen) {
-            Some(BufferedRow::Data { value, .. }) => BufferLookup::Hit(value.clone()),
-            Some(BufferedRow::Removed) => BufferLookup::Absent,
-            None => BufferLookup::Miss,
-        }
+        self.active.objects.get(name).or_else(frozen).map(|row| self.copy_row(name, row))
     }
 
-    /// Returns an object if it was written since the buffer was last frozen.
-    pub(crate) fn active_row(&self, name: &RowKey) -> Option<&Bytes> {
-        match self.active.objects.get(name)? {
-            BufferedRow::Data { value, .. } => Some(value),
-            BufferedRow::Removed => None,
+    /// Returns a copy of a row in which only the layers that the engine has are without their bytes.
+    fn copy_row(&self, name: &RowKey, row: &BufferedRow) -> BufferedRow {
+        match &self.frozen {
+            Some(frozen) => frozen.supply_layers(name, row.clone()),
+            None => row.clone(),
         }
     }
 
@@ -185,7 +175,8 @@ impl Buffer {
     ) -> Vec<(RowKey, BufferedRow)> {
         let mut rows = Vec::new();
         for memtable in std::iter::once(&self.active).chain(self.frozen.as_deref()) {
-            let all = memtable.objects.range(names).map(|(name, row)| (name.clone(), row.clone()));
+            let all =
+                memtable.objects.range(names).map(|(name, row)| (name.clone(), self.copy_row(name, row)));
             if is_reversed { rows.extend(all.rev().take(limit)) } else { rows.extend(all.take(limit)) }
         }
         rows
@@ -208,9 +199,10 @@ impl Buffer {
         self.frozen.iter().map(Arc::as_ref).chain([&self.active])
     }
 
-    /// Freezes the active memtable for a checkpoint. Only the committer may call this (see `reference.rs`).
+    /// Freezes the active memtable for a checkpoint. `log_end` must be the end of the last applied batch.
     pub(crate) fn freeze(&mut self, log_end: Position) -> Snapshot {
         debug_assert!(self.frozen.is_none(), "one checkpoint at a time");
+        self.freezes += 1;
         let frozen = Arc::new(std::mem::take(&mut self.active));
         self.frozen = Some(Arc::clone(&frozen));
         let partitions = frozen.partitions.iter().map(|id| (*id, self.partitions.get(id).cloned())).collect();
@@ -244,11 +236,6 @@ impl Buffer {
         self.active.bytes
     }
 
-    /// Returns the total size of the objects that were written since the buffer was last frozen.
-    pub(crate) const fn written_bytes(&self) -> u64 {
-        self.active.written_bytes
-    }
-
     /// Returns `true` if the active memtable has changes for a checkpoint to write.
     pub(crate) fn is_dirty(&self) -> bool {
         let Memtable { objects, leaves, meta, partitions, .. } = &self.active;
@@ -270,16 +257,58 @@ impl Memtable {
         self.bytes + self.partition_bytes
     }
 
+    /// Adds the bytes of the layers that a later `row` keeps from this memtable's row of the same key.
+    fn supply_layers(&self, name: &RowKey, mut row: BufferedRow) -> BufferedRow {
+        if let BufferedRow::Data { layers, .. } = &mut row
+            && !layers.is_empty()
+            && let Some(earlier) = self.objects.get(name)
+        {
+            layers::inherit(layers, earlier.layers());
+        }
+        row
+    }
+
     fn insert(&mut self, name: RowKey, row: BufferedRow) {
         let cost = |row: &BufferedRow| match row {
-            BufferedRow::Data { value, .. } => value.len() as u64,
+            BufferedRow::Data { value, layers, .. } => (value.len() + layers::memory_of(layers)) as u64,
             BufferedRow::Removed => 0,
         };
         let added = ROW_OVERHEAD_BYTES + name.key.len() as u64;
         self.bytes += added + cost(&row);
-        self.written_bytes += cost(&row);
         if let Some(old) = self.objects.insert(name, row) {
             self.bytes -= added + cost(&old);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use gramme_merkle::Digest;
+
+    use super::*;
+    use crate::layers::Layer;
+
+    #[test]
+    fn frozen_layer_is_read_from_memory_but_not_written_again() {
+        let name = RowKey::default();
+        let put = |layer: Layer| {
+            let layers = [layer].into();
+            WriteBatch::new(vec![BatchOp::PutObject {
+                name: name.clone(),
+                digest: Digest(1),
+                value: Bytes::new(),
+                layers,
+            }])
+        };
+        let mut buffer = Buffer::default();
+        buffer.apply(1, put(Layer::new(1, "base".into())));
+        buffer.freeze(Position::default());
+        buffer.apply(2, put(Layer::kept(1, 4)));
+        let scanned = buffer.objects_in_range((Bound::Unbounded, Bound::Unbounded), false, 1).remove(0).1;
+        for row in [scanned, buffer.get(&name).expect("a row")] {
+            assert_eq!(row.layers(), [Layer::new(1, "base".into())]);
+        }
+        buffer.drop_frozen();
+        assert_eq!(buffer.get(&name).expect("a row").layers(), [Layer::kept(1, 4)]);
     }
 }

@@ -270,14 +270,14 @@ impl Checkpointer {
         let key = name.engine_key();
         // If the header cannot be read, its chunks stay. That wastes space, but one bad block must not stop all checkpoints.
         if name.namespace != Namespace::Index
-            && let Err(error) = rows::remove_chunks(self.shared.engine(), &key, ops)
+            && let Err(error) = rows::remove_chunks(self.shared.engine(), &key, pending.layers(), ops)
         {
             self.shared.record_engine_error(&error);
         }
         match pending {
             BufferedRow::Removed => ops.push(EngineOp::Remove(key)),
-            BufferedRow::Data { digest, value } => {
-                rows::put_data(key, *digest, value, id, ops);
+            BufferedRow::Data { digest, value, layers } => {
+                rows::put_data(key, *digest, value, layers, id, ops);
             }
         }
     }

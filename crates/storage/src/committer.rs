@@ -27,7 +27,6 @@ use crate::checkpoint::CheckpointRequest;
 use crate::directory::Identity;
 use crate::error::CommitError;
 use crate::events::{CommitEvent, DiskPressure};
-use crate::reference::PreviousRows;
 use crate::shared::Shared;
 use crate::space::SpacePolicy;
 use crate::stats::add;
@@ -108,7 +107,7 @@ pub(crate) struct Committer {
     /// The error that stopped the commit log's writer thread. All later batches are rejected, because they
     /// depend on the failed batch.
     stopped: Option<CommitError>,
-    /// The encoded frames of the current group, or empty if the group has yet to be encoded.
+    /// The encoded frames of the current group.
     frames: Vec<u8>,
     /// The time at which the space policy last allowed a commit.
     disk_checked_at: Option<Instant>,
@@ -265,12 +264,9 @@ impl Committer {
 
     fn encode(&mut self, group: &CommitGroup) {
         self.frames.clear();
-        // The buffer is unlocked again before any rows are compared.
-        let mut previous =
-            PreviousRows::new(&self.shared.buffer(), group.batches.iter().map(|(_, batch)| batch));
         for (sequence, batch) in &group.batches {
             encode_frame(&mut self.frames, &self.shared.store_id, *sequence, self.synced, |out| {
-                batch.encode(out, &mut previous);
+                batch.encode(out);
             });
         }
     }
@@ -290,8 +286,6 @@ impl Committer {
         match command {
             CommitterCommand::Freeze(reply) => {
                 let snapshot = self.shared.buffer().freeze(self.log.end());
-                // Waiting frames may refer to frozen rows, which replay will skip after this checkpoint.
-                self.frames.clear();
                 self.sync();
                 let _ = reply.send(snapshot);
             }
@@ -330,9 +324,6 @@ impl Committer {
             }
             if let Some(error) = self.stopped {
                 return self.report_failure(first, last, error);
-            }
-            if self.frames.is_empty() {
-                self.encode(&group);
             }
             match self.append(version, last) {
                 Ok(()) => break,

@@ -2,20 +2,16 @@
 use bytes::Bytes;
 
 use crate::batch::WriteBatch;
-use crate::buffer::Buffer;
-use crate::reference::PreviousRows;
 use crate::{directory, manifest, rows};
 
 /// A fuzzing entry point that decodes arbitrary input as each of the store's on-disk formats: batch, log
 /// frames, manifest, identity file and rows.
 pub fn files(input: &[u8]) {
     let bytes = Bytes::copy_from_slice(input);
-    let buffer = Buffer::default();
-    if let Ok(batch) = WriteBatch::decode(&bytes, &buffer) {
+    if let Ok(batch) = WriteBatch::decode(&bytes) {
         let mut out = Vec::new();
-        batch.encode(&mut out, &mut PreviousRows::new(&buffer, std::iter::once(&batch)));
-        // The bytes may differ, because a row can be encoded with or without a reference.
-        assert_eq!(WriteBatch::decode(&out.into(), &buffer), Ok(batch));
+        batch.encode(&mut out);
+        assert_eq!(WriteBatch::decode(&out.into()), Ok(batch));
     }
     gramme_log::raw::fuzz(&bytes);
     manifest::fuzz(&bytes);

@@ -17,6 +17,7 @@ use gramme_engine::ScanRange;
 use crate::batch::{Namespace, RowKey};
 use crate::error::ReadError;
 use crate::index_gaps::{EmptyRange, MIN_GAP_COST, ScanId};
+use crate::layers::Row;
 use crate::object_map::BufferedRow;
 use crate::rows;
 use crate::scan::Page;
@@ -96,7 +97,7 @@ pub(crate) fn page(
                 return Ok(page);
             }
             bytes += name.key.len();
-            page.rows.push((name, Bytes::new()));
+            page.rows.push((name, Row::default()));
         }
         if has_passed(deadline) {
             let found = page.rows.last().map(|(name, _)| name);

@@ -15,11 +15,11 @@ mod events;
 pub mod fuzz;
 mod index_gaps;
 mod index_scan;
+mod layers;
 mod manifest;
 mod object_map;
 mod options;
 mod recovery;
-mod reference;
 mod rows;
 mod salvage;
 mod scan;
@@ -39,6 +39,7 @@ pub use gramme_engine::{
     Engine, EngineError, EngineKind, EngineOp, Fault, MAX_COMPACTION_FILES, max_engine_files,
 };
 pub use index_scan::IndexRange;
+pub use layers::{Layer, Row};
 pub use options::Options;
 pub use recovery::REPAIR_BACKOFF;
 pub use scan::{Page, Range};

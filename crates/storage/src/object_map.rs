@@ -11,6 +11,7 @@ use bytes::Bytes;
 use gramme_merkle::Digest;
 
 use crate::batch::{Namespace, RowKey};
+use crate::layers::Layer;
 
 /// The number of leading key hash bits that select one of the inner maps of buffered object rows.
 const MAP_INDEX_BITS: u32 = 10;
@@ -21,8 +22,17 @@ const LAST_MAP_INDEX: usize = 1 << MAP_INDEX_BITS;
 /// A buffered write or deletion of an object, which a checkpoint will apply to the engine.
 #[derive(Clone, Debug)]
 pub(crate) enum BufferedRow {
-    Data { digest: Digest, value: Bytes },
+    Data { digest: Digest, value: Bytes, layers: Box<[Layer]> },
     Removed,
+}
+
+impl BufferedRow {
+    pub(crate) fn layers(&self) -> &[Layer] {
+        match self {
+            Self::Data { layers, .. } => layers,
+            Self::Removed => &[],
+        }
+    }
 }
 
 #[derive(Debug)]

@@ -3,10 +3,11 @@
 use std::path::Path;
 use std::time::Duration;
 
-use bytes::Bytes;
 use gramme_base::ClusterVersion;
 use gramme_engine::{EngineKind, EngineSizes};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+use crate::layers::Row;
 
 /// The size and the time after which one checkpoint starts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -35,10 +36,9 @@ pub struct Options {
     pub tolerates_loss: fn(&[u8]) -> bool,
     /// A function that returns `true` if a stored object is intact. It is called only after corruption was
     /// detected.
-    pub validate_object: fn(&Bytes) -> bool,
+    pub validate_object: fn(Row) -> bool,
     /// The size in bytes of the in-memory write buffer that triggers a checkpoint, which flushes the buffer
-    /// to the storage engine. A checkpoint also starts when the log has grown by four times this size, or
-    /// when the objects written, which the log may store as short references, total 128 times this size.
+    /// to the storage engine. A checkpoint also starts when the log has grown by four times this size.
     pub checkpoint_bytes: u64,
     /// The object buffer size above which commits wait for a checkpoint.
     pub buffer_bytes: u64,

@@ -236,11 +236,10 @@ fn replay(
         rewritten.extend(batch.ops.iter().filter_map(replaced_partition_record));
         buffer.apply(sequence, batch);
     };
-    let invalid =
-        |_| gramme_log::OpenError::corrupt(&path, "a batch is malformed or refers to a missing row");
+    let invalid = |_| gramme_log::OpenError::corrupt(&path, "a batch is malformed");
     let Manifest { store_id, replay_from, sequence, .. } = *manifest;
     let recovered = log::recover(&path, store_id, replay_from, sequence, |frame| {
-        let batch = WriteBatch::decode(&frame.batch, buffer).map_err(invalid)?;
+        let batch = WriteBatch::decode(&frame.batch).map_err(invalid)?;
         apply(buffer, frame.sequence, batch);
         Ok(())
     });
@@ -254,7 +253,7 @@ fn replay(
                 directory.quarantine([path.clone()]).and_then(|()| directory.write_corruption_marker(marker));
             prepared.map_err(OpenError::io(directory.path()))?;
             log::salvage(&path, store_id, replay_from, buffer.sequence, |frame| {
-                if let Ok(batch) = WriteBatch::salvage(&frame.batch, buffer) {
+                if let Ok(batch) = WriteBatch::decode(&frame.batch) {
                     apply(buffer, frame.sequence, batch);
                 }
                 buffer.sequence = frame.sequence;

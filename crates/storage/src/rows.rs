@@ -13,7 +13,10 @@
 //! blocks, which a merge holds for each run, and which a read of a neighboring key must load. sled would also store large
 //! values in files that it never syncs.
 //!
-//! Such an object also has an empty *chunk marker*, whose key is a type followed by the key of its row. The markers are
+//! If an object has layers (`layers.rs`), `2 ‖ count u32 ‖ (id u128 ‖ length u32)*` follows its digest. Each layer is stored in
+//! chunks whose key is a type followed by `key of the row ‖ id u128 BE ‖ number u32 BE`.
+//!
+//! An object with chunks also has an empty *chunk marker*, whose key is a type followed by the key of its row. The markers are
 //! stored together, so a checkpoint finds the chunks to remove without reading every row that it replaces.
 
 use bytes::{Buf, BufMut, Bytes};
@@ -24,6 +27,7 @@ use gramme_ring::PartitionId;
 use crate::batch::{Namespace, RowKey, get_bytes, get_leaf, put_bytes};
 use crate::buffer::PartitionState;
 use crate::error::ReadError;
+use crate::layers::{self, Layer, Row};
 
 /// The size of one chunk of a large object.
 ///
@@ -40,12 +44,14 @@ const TAG_CHECKPOINT: u8 = 6;
 const TAG_HINT: u8 = 7;
 const TAG_INDEX: u8 = 8;
 const TAG_CHUNK_MARKER: u8 = 9;
+const TAG_LAYER: u8 = 10;
 
 /// The largest object that is stored in its own row instead of in chunks.
 const INLINE_BYTES: usize = 4 << 10;
 
 const INLINE: u8 = 0;
 const CHUNKED: u8 = 1;
+const LAYERED: u8 = 2;
 
 pub(crate) fn leaf_prefix() -> [u8; 1] {
     [TAG_LEAF]
@@ -116,19 +122,19 @@ fn hash_of(key: &[u8]) -> Option<u64> {
     key.get(skip..)?.first_chunk().map(|hash| u64::from_be_bytes(*hash))
 }
 
-/// Returns the key hashes of the data rows and chunks whose engine keys lie between `first` and `last`, inclusive.
+/// Returns the key hashes of the data rows, chunks and layers whose engine keys lie between `first` and `last`, inclusive.
 #[cfg(feature = "fjall")]
 pub(crate) fn hashes_between(first: &[u8], last: &[u8]) -> Vec<std::ops::RangeInclusive<u64>> {
-    let padded_hash = |key: &[u8], padding: u8| {
-        u64::from_be_bytes(std::array::from_fn(|at| key.get(1 + at).copied().unwrap_or(padding)))
+    let hashes = |prefix: &[u8]| {
+        let padded_hash = |key: &[u8], padding: u8| {
+            let rest = key.strip_prefix(prefix).unwrap_or_default();
+            u64::from_be_bytes(std::array::from_fn(|at| rest.get(at).copied().unwrap_or(padding)))
+        };
+        let overlaps = (first <= prefix || first.starts_with(prefix)) && last >= prefix;
+        overlaps.then(|| padded_hash(first, 0)..=padded_hash(last, u8::MAX))
     };
-    let hashes = |tag: u8| {
-        let overlaps = first.first() <= Some(&tag) && last.first() >= Some(&tag);
-        let from = if first.first() == Some(&tag) { padded_hash(first, 0) } else { 0 };
-        let to = if last.first() == Some(&tag) { padded_hash(last, u8::MAX) } else { u64::MAX };
-        overlaps.then_some(from..=to)
-    };
-    [TAG_DATA, TAG_CHUNK].into_iter().filter_map(hashes).collect()
+    let prefixes: [&[u8]; 3] = [&[TAG_DATA], &[TAG_CHUNK], &[TAG_LAYER, TAG_DATA]];
+    prefixes.into_iter().filter_map(hashes).collect()
 }
 
 pub(crate) fn partition_key(partition: PartitionId) -> Vec<u8> {
@@ -177,6 +183,22 @@ fn chunk_key(hash: u64, id: u64, number: u32) -> Vec<u8> {
     out
 }
 
+/// Returns the common prefix of the layers of the rows whose engine keys start with `name`.
+pub(crate) fn layer_prefix(name: &[u8]) -> Vec<u8> {
+    [&[TAG_LAYER], name].concat()
+}
+
+fn layer_key(name: &[u8], id: u128, number: u32) -> Vec<u8> {
+    [&[TAG_LAYER][..], name, &id.to_be_bytes()[..], &number.to_be_bytes()[..]].concat()
+}
+
+/// Parses the key of a layer's chunk into the engine key of its object and the layer's ID.
+pub(crate) fn parse_layer_key(key: &[u8]) -> Option<(&[u8], u128)> {
+    let (rest, _number) = key.get(1..)?.split_last_chunk::<4>()?;
+    let (name, id) = rest.split_last_chunk::<16>()?;
+    Some((name, u128::from_be_bytes(*id)))
+}
+
 pub(crate) fn append_checksum(key: &[u8], value: &[u8]) -> Vec<u8> {
     let mut out = Vec::with_capacity(4 + value.len());
     out.put_u32_le(checksum(key, value));
@@ -202,54 +224,100 @@ fn checksum(key: &[u8], value: &[u8]) -> u32 {
 }
 
 /// Adds the operations that store an object, in chunks if it is large. `id` must not have been used for this row before.
-pub(crate) fn put_data(name: Vec<u8>, digest: Digest, value: &[u8], id: u64, ops: &mut Vec<EngineOp>) {
+pub(crate) fn put_data(
+    name: Vec<u8>,
+    digest: Digest,
+    value: &[u8],
+    layers: &[Layer],
+    id: u64,
+    ops: &mut Vec<EngineOp>,
+) {
     let mut header = Vec::with_capacity(4 + 17 + if value.len() > INLINE_BYTES { 12 } else { value.len() });
     // The checksum is filled in last, so that the object is copied only once.
     header.put_u32_le(0);
     header.put_u128_le(digest.0);
+    if value.len() > INLINE_BYTES || !layers.is_empty() {
+        let marker = chunk_marker_key(&name);
+        let checksummed = append_checksum(&marker, &[]);
+        ops.push(EngineOp::Put(marker, checksummed));
+    }
+    if !layers.is_empty() {
+        header.put_u8(LAYERED);
+        header.put_u32_le(layers.len() as u32);
+    }
+    for layer in layers {
+        header.put_u128_le(layer.id);
+        header.put_u32_le(layer.length);
+        if let Some(bytes) = &layer.bytes {
+            put_chunks(bytes, |number| layer_key(&name, layer.id, number), ops);
+        }
+    }
     if value.len() <= INLINE_BYTES {
         header.put_u8(INLINE);
         header.extend_from_slice(value);
     } else {
         let hash = hash_of(&name).unwrap_or(0);
-        let marker = chunk_marker_key(&name);
-        let checksummed = append_checksum(&marker, &[]);
-        ops.push(EngineOp::Put(marker, checksummed));
         header.put_u8(CHUNKED);
         header.put_u32_le(value.len() as u32);
         header.put_u64_le(id);
-        for (number, chunk) in value.chunks(CHUNK_BYTES).enumerate() {
-            let key = chunk_key(hash, id, number as u32);
-            let checksummed = append_checksum(&key, chunk);
-            ops.push(EngineOp::Put(key, checksummed));
-        }
+        put_chunks(value, |number| chunk_key(hash, id, number), ops);
     }
     let sum = checksum(&name, &header[4..]);
     header[..4].copy_from_slice(&sum.to_le_bytes());
     ops.push(EngineOp::Put(name, header));
 }
 
-/// Adds the operations that remove the chunks of a stored object, if it has any.
+fn put_chunks(value: &[u8], key_of: impl Fn(u32) -> Vec<u8>, ops: &mut Vec<EngineOp>) {
+    for (number, chunk) in (0..).zip(value.chunks(CHUNK_BYTES)) {
+        let key = key_of(number);
+        let checksummed = append_checksum(&key, chunk);
+        ops.push(EngineOp::Put(key, checksummed));
+    }
+}
+
+const fn chunk_numbers(length: usize) -> std::ops::Range<u32> {
+    0..length.div_ceil(CHUNK_BYTES) as u32
+}
+
+/// Adds the operations that remove the chunks of a stored object, if it has any, except those of the layers `kept`.
 pub(crate) fn remove_chunks(
     engine: &dyn Engine,
     name: &[u8],
+    kept: &[Layer],
     ops: &mut Vec<EngineOp>,
 ) -> Result<(), EngineError> {
     let marker = chunk_marker_key(name);
-    if engine.get(&marker)?.is_none() {
+    if kept.is_empty() && engine.get(&marker)?.is_none() {
         return Ok(());
     }
     // If the header is corrupt, its chunks stay, which wastes disk space but loses no data.
-    if let Some(header) = engine.get(name)?
-        && let Ok(header) = verify_checksum(name, &header).and_then(decode_header)
-        && let ValueLocation::Chunked { length, id } = header.location
-        && let Some(hash) = hash_of(name)
-    {
-        let keys = (0..length.div_ceil(CHUNK_BYTES)).map(|number| chunk_key(hash, id, number as u32));
-        ops.extend(keys.map(EngineOp::Remove));
+    if let Some(header) = intact_header(engine, name)? {
+        if let ValueLocation::Chunked { length, id } = header.location
+            && let Some(hash) = hash_of(name)
+        {
+            ops.extend(chunk_numbers(length).map(|number| EngineOp::Remove(chunk_key(hash, id, number))));
+        }
+        for layer in header.layers.iter().filter(|layer| !layers::contains(kept, layer.id)) {
+            let keys = chunk_numbers(layer.length as usize).map(|number| layer_key(name, layer.id, number));
+            ops.extend(keys.map(EngineOp::Remove));
+        }
     }
-    ops.push(EngineOp::Remove(marker));
+    // A crash can interrupt the operations before the marker is put again.
+    if kept.is_empty() {
+        ops.push(EngineOp::Remove(marker));
+    }
     Ok(())
+}
+
+fn intact_header(engine: &dyn Engine, name: &[u8]) -> Result<Option<RowHeader>, EngineError> {
+    Ok(engine.get(name)?.and_then(|header| verify_checksum(name, &header).and_then(decode_header).ok()))
+}
+
+/// Returns `true` if the engine's row `name` lists the layer `id`, or has a newer format.
+pub(crate) fn may_have_layer(engine: &dyn Engine, name: &[u8], id: u128) -> Result<bool, EngineError> {
+    Ok(intact_header(engine, name)?.is_some_and(|header| {
+        layers::contains(&header.layers, id) || matches!(header.location, ValueLocation::Unknown)
+    }))
 }
 
 /// Reads an object's digest without reading its chunks.
@@ -257,27 +325,51 @@ pub(crate) fn read_digest(name: &[u8], checksummed_header: &Bytes) -> Result<Dig
     Ok(decode_header(verify_checksum(name, checksummed_header)?)?.digest)
 }
 
-/// Reads an object and its digest, including its chunks.
+/// Reads an object, including its chunks and layers.
 pub(crate) fn get_data(
     engine: &dyn Engine,
     name: &[u8],
     checksummed_header: &Bytes,
-) -> Result<(Digest, Bytes), ReadError> {
-    let RowHeader { digest, location } = decode_header(verify_checksum(name, checksummed_header)?)?;
-    match location {
-        ValueLocation::Inline(value) => Ok((digest, value)),
+) -> Result<Row, ReadError> {
+    let RowHeader { location, layers, .. } = decode_header(verify_checksum(name, checksummed_header)?)?;
+    let value = match location {
+        ValueLocation::Inline(value) => value,
         ValueLocation::Chunked { length, id } => {
             let hash = hash_of(name).ok_or(ReadError::Corrupt("the key is too short"))?;
-            Ok((digest, collect_chunks(engine, hash, id, length)?))
+            collect_chunks(engine, length, |number| chunk_key(hash, id, number))?
         }
-        ValueLocation::Unknown => Err(ReadError::NewerFormat),
-    }
+        ValueLocation::Unknown => return Err(ReadError::NewerFormat),
+    };
+    Ok(Row { value, layers: read_layers(engine, name, &layers)? })
 }
 
-fn collect_chunks(engine: &dyn Engine, hash: u64, id: u64, length: usize) -> Result<Bytes, ReadError> {
+/// Completes a buffered object with the layers that only the engine has.
+pub(crate) fn complete(
+    engine: &dyn Engine,
+    name: &RowKey,
+    value: Bytes,
+    layers: &[Layer],
+) -> Result<Row, ReadError> {
+    let layers =
+        if layers.is_empty() { Vec::new() } else { read_layers(engine, &name.engine_key(), layers)? };
+    Ok(Row { value, layers })
+}
+
+fn read_layers(engine: &dyn Engine, name: &[u8], layers: &[Layer]) -> Result<Vec<Bytes>, ReadError> {
+    let read = |layer: &Layer| match &layer.bytes {
+        Some(bytes) => Ok(bytes.clone()),
+        None => collect_chunks(engine, layer.length as usize, |number| layer_key(name, layer.id, number)),
+    };
+    layers.iter().map(read).collect()
+}
+
+fn collect_chunks(
+    engine: &dyn Engine,
+    length: usize,
+    key_of: impl Fn(u32) -> Vec<u8>,
+) -> Result<Bytes, ReadError> {
     let mut value = Vec::with_capacity(length);
-    for number in 0..length.div_ceil(CHUNK_BYTES) {
-        let key = chunk_key(hash, id, number as u32);
+    for key in chunk_numbers(length).map(key_of) {
         let checksummed = engine.get(&key)?.ok_or(ReadError::Corrupt("a chunk is missing"))?;
         value.extend_from_slice(&verify_checksum(&key, &checksummed)?);
     }
@@ -290,6 +382,7 @@ fn collect_chunks(engine: &dyn Engine, hash: u64, id: u64, length: usize) -> Res
 
 struct RowHeader {
     digest: Digest,
+    layers: Vec<Layer>,
     location: ValueLocation,
 }
 
@@ -306,6 +399,14 @@ enum ValueLocation {
 fn decode_header(mut header: Bytes) -> Result<RowHeader, ReadError> {
     let corrupt = |_| ReadError::Corrupt("the header is too short");
     let digest = Digest(header.try_get_u128_le().map_err(corrupt)?);
+    let mut layers = Vec::new();
+    if header.first() == Some(&LAYERED) {
+        header.advance(1);
+        for _ in 0..header.try_get_u32_le().map_err(corrupt)? {
+            let id = header.try_get_u128_le().map_err(corrupt)?;
+            layers.push(Layer::kept(id, header.try_get_u32_le().map_err(corrupt)? as usize));
+        }
+    }
     let location = match header.try_get_u8().map_err(corrupt)? {
         INLINE => ValueLocation::Inline(header),
         CHUNKED => ValueLocation::Chunked {
@@ -314,7 +415,7 @@ fn decode_header(mut header: Bytes) -> Result<RowHeader, ReadError> {
         },
         _ => ValueLocation::Unknown,
     };
-    Ok(RowHeader { digest, location })
+    Ok(RowHeader { digest, layers, location })
 }
 
 /// Encodes a partition's stored metadata: its key count and digest sum, its last full record, and the
@@ -362,8 +463,8 @@ mod tests {
             let name = hash_start_key(Namespace::Data, 7);
             for (id, (chunks, expected_rows)) in (0..).zip([(3, 5), (1, 3), (2, 4), (0, 1)]) {
                 let mut ops = Vec::new();
-                remove_chunks(&*engine, &name, &mut ops).expect("a read");
-                put_data(name.clone(), Digest(0), &vec![0; chunks * CHUNK_BYTES], id, &mut ops);
+                remove_chunks(&*engine, &name, &[], &mut ops).expect("a read");
+                put_data(name.clone(), Digest(0), &vec![0; chunks * CHUNK_BYTES], &[], id, &mut ops);
                 engine.apply(ops).expect("a write");
                 let mut rows = 0;
                 scan_prefix(&*engine, &[], &mut |_, _| rows += 1).expect("a scan");

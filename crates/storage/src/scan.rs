@@ -10,6 +10,7 @@ use gramme_engine::{ScanRange, prefix_end};
 
 use crate::batch::{Namespace, RowKey};
 use crate::error::ReadError;
+use crate::layers::Row;
 use crate::object_map::BufferedRow;
 use crate::rows;
 use crate::shared::Shared;
@@ -58,7 +59,7 @@ impl Range {
 /// One page of scan results, in scan order.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Page {
-    pub rows: Vec<(RowKey, Bytes)>,
+    pub rows: Vec<(RowKey, Row)>,
     /// The last row that was read, if more rows may follow. The next page starts after this row.
     pub next: Option<RowKey>,
 }
@@ -121,37 +122,14 @@ pub(crate) fn page(shared: &Shared, range: &Range, limit: usize) -> Result<Page,
         }
         last = Some(name.clone());
         let object = match entry {
-            ScanEntry::Buffered(BufferedRow::Data { value, .. }) => value,
+            ScanEntry::Buffered(BufferedRow::Data { value, layers, .. }) => {
+                rows::complete(shared.engine(), &name, value, &layers)?
+            }
             ScanEntry::Buffered(BufferedRow::Removed) => continue,
-            ScanEntry::Header(key, header) => match read_row(shared, &name, &key, &header)? {
-                Some(object) => object,
-                None => continue,
-            },
+            ScanEntry::Header(key, header) => rows::get_data(shared.engine(), &key, &header)?,
         };
-        bytes += object.len();
+        bytes += object.value.len() + object.layers.iter().map(Bytes::len).sum::<usize>();
         page.rows.push((name, object));
     }
     Ok(page)
-}
-
-/// Reads the object that a row header describes. Returns `None` if the row was deleted concurrently.
-fn read_row(shared: &Shared, name: &RowKey, key: &[u8], header: &Bytes) -> Result<Option<Bytes>, ReadError> {
-    let engine = shared.engine();
-    match rows::get_data(engine, key, header) {
-        Ok((_, object)) => Ok(Some(object)),
-        // A concurrent checkpoint replaced the row, so read it again.
-        Err(_) if engine.get(key)?.as_ref() != Some(header) => reread(shared, name, key),
-        Err(error) => Err(error),
-    }
-}
-
-fn reread(shared: &Shared, name: &RowKey, key: &[u8]) -> Result<Option<Bytes>, ReadError> {
-    if let crate::buffer::BufferLookup::Hit(value) = shared.buffer().get(name) {
-        return Ok(Some(value));
-    }
-    let engine = shared.engine();
-    match engine.get(key)? {
-        Some(header) => Ok(Some(rows::get_data(engine, key, &header)?.1)),
-        None => Ok(None),
-    }
 }

@@ -210,17 +210,14 @@ impl Shared {
     }
 
     /// Returns `true` if the buffer or the log has grown enough for a checkpoint. Overwrites grow the log but
-    /// not the buffer. Rows that are logged as references barely grow either, but replay rebuilds each of them.
+    /// not the buffer.
     pub(crate) fn is_checkpoint_due(&self) -> bool {
         const LOG_GROWTH_FACTOR: u64 = 4;
-        const REBUILT_BYTES_FACTOR: u64 = 128;
         let threshold = self.checkpoint_limits().bytes;
         let buffer = self.buffer();
         let is_large = buffer.active_bytes() > threshold || buffer.bytes() > self.options.buffer_bytes;
         let left = self.replay_bytes_left.load(Ordering::Relaxed);
-        is_large
-            || buffer.written_bytes() / REBUILT_BYTES_FACTOR > threshold
-            || self.replay_bytes.load(Ordering::Relaxed) > left + LOG_GROWTH_FACTOR * threshold
+        is_large || self.replay_bytes.load(Ordering::Relaxed) > left + LOG_GROWTH_FACTOR * threshold
     }
 
     pub(crate) fn has_failed(&self) -> bool {

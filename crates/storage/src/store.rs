@@ -16,7 +16,7 @@ use gramme_ring::PartitionId;
 use parking_lot::Mutex;
 
 use crate::batch::{RowKey, WriteBatch};
-use crate::buffer::{Buffer, BufferLookup};
+use crate::buffer::Buffer;
 use crate::checkpoint::{CheckpointRequest, Checkpointer};
 use crate::committer::{Committer, CommitterCommand};
 use crate::compactor::Compactor;
@@ -24,7 +24,9 @@ use crate::directory::{Directory, Identity, identity_path, with_copy};
 use crate::error::{OpenError, ReadError};
 use crate::events::{DiskPressure, Hooks};
 use crate::index_scan::{self, IndexRange};
+use crate::layers::Row;
 use crate::manifest::Manifest;
+use crate::object_map::BufferedRow;
 use crate::options::Options;
 use crate::recovery::{RecoveredStore, Repair};
 use crate::rows;
@@ -340,16 +342,16 @@ impl Store {
     /// read is needed.
     ///
     /// Returns `Some(Some(_))` if the object is in the object buffer, `Some(None)` if it is known not to
-    /// exist, and `None` if an engine lookup is required.
+    /// exist, and `None` if an engine lookup is required or the object has layers.
     #[must_use]
     pub fn get_buffered(&self, name: &RowKey) -> Option<Option<Bytes>> {
         let buffered = self.shared.buffer().get(name);
         match buffered {
-            BufferLookup::Hit(value) => Some(Some(value)),
-            BufferLookup::Absent => Some(None),
+            Some(BufferedRow::Data { value, layers, .. }) => layers.is_empty().then_some(Some(value)),
+            Some(BufferedRow::Removed) => Some(None),
             // A row leaves the buffer only after the engine has it.
-            BufferLookup::Miss if !self.shared.engine().may_contain(&name.engine_key()) => Some(None),
-            BufferLookup::Miss => None,
+            None if !self.shared.engine().may_contain(&name.engine_key()) => Some(None),
+            None => None,
         }
     }
 
@@ -358,27 +360,26 @@ impl Store {
     /// # Errors
     ///
     /// Returns [`ReadError`] if the read fails. This does not mean that the object is absent.
-    pub fn get(&self, name: &RowKey) -> Result<Option<Bytes>, ReadError> {
+    pub fn get(&self, name: &RowKey) -> Result<Option<Row>, ReadError> {
         self.read_with_retry(|| self.lookup(name))
     }
 
-    fn lookup(&self, name: &RowKey) -> Result<Option<Bytes>, ReadError> {
-        if let Some(buffered) = self.get_buffered(name) {
-            return Ok(buffered);
-        }
-        add(&self.shared.counters.engine_reads, 1);
+    fn lookup(&self, name: &RowKey) -> Result<Option<Row>, ReadError> {
         let engine = self.shared.engine();
-        let key = name.engine_key();
-        let Some(header) = engine.get(&key)? else {
-            // A checkpoint may just have removed it, or the filter had a false positive.
-            return Ok(self.get_buffered(name).flatten());
-        };
-        match rows::get_data(engine, &key, &header) {
-            Ok((_, value)) => Ok(Some(value)),
-            // A checkpoint may have replaced the object after its header was read. The new object is then
-            // complete, because a checkpoint writes a row after its chunks.
-            Err(_) if engine.get(&key)?.as_ref() != Some(&header) => self.lookup(name),
-            Err(error) => Err(error),
+        let buffered = self.shared.buffer().get(name);
+        match buffered {
+            Some(BufferedRow::Data { value, layers, .. }) => {
+                rows::complete(engine, name, value, &layers).map(Some)
+            }
+            Some(BufferedRow::Removed) => Ok(None),
+            None => {
+                let key = name.engine_key();
+                if !engine.may_contain(&key) {
+                    return Ok(None);
+                }
+                add(&self.shared.counters.engine_reads, 1);
+                engine.get(&key)?.map(|header| rows::get_data(engine, &key, &header)).transpose()
+            }
         }
     }
 
@@ -407,10 +408,20 @@ impl Store {
         self.read_with_retry(|| index_scan::page(&self.shared, range, limit, deadline))
     }
 
-    /// Runs a read and retries it once on corruption. Marks the store as corrupt if the retry also finds
-    /// corruption.
+    /// Runs a read and retries it on corruption. Marks the store as corrupt if a retry confirms that.
+    ///
+    /// A checkpoint may remove the chunks and layers of a row that is being read, which looks like corruption. Only one that
+    /// starts during the read can do so, because the read finds the rows of an earlier one in the buffer.
     fn read_with_retry<T>(&self, read: impl Fn() -> Result<T, ReadError>) -> Result<T, ReadError> {
-        let result = read().or_else(|error| if error.is_corruption() { read() } else { Err(error) });
+        let mut result = read();
+        let mut retried_at = None;
+        while result.as_ref().is_err_and(ReadError::is_corruption) {
+            let freezes = self.shared.buffer().freezes;
+            if retried_at.replace(freezes) == Some(freezes) {
+                break;
+            }
+            result = read();
+        }
         match &result {
             Err(ReadError::Engine(error)) => self.shared.record_engine_error(error),
             Err(error @ ReadError::Corrupt(_)) => self.shared.mark_corrupt(error, false),
@@ -648,6 +659,23 @@ mod tests {
                 .report_corruption_at("a later mismatch", Instant::now() + Duration::from_secs(60 * minutes));
             assert_eq!(store.repair_need().is_some(), is_due);
         }
+    }
+
+    #[test]
+    fn read_that_overlaps_checkpoints_is_not_corruption() {
+        let directory = tempfile::tempdir().expect("a temporary directory");
+        let path = directory.path().join("data");
+        Store::create(&path, [1; 16], &options()).expect("a store");
+        let store = Store::open(&path, options(), Hooks::on_commit(|_| {})).expect("a store").store;
+        let result = store.read_with_retry(|| {
+            if store.stats().checkpoints >= 3 {
+                return Ok(());
+            }
+            store.submit(WriteBatch::new(vec![BatchOp::Meta { name: "n".into(), value: "v".into() }]), false);
+            store.checkpoint();
+            Err(ReadError::Corrupt("a chunk is missing"))
+        });
+        assert!(result.is_ok() && store.repair_need().is_none());
     }
 
     fn corrupt_record(path: &Path) {

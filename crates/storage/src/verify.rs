@@ -16,13 +16,14 @@ use std::num::NonZero;
 use std::ops::RangeInclusive;
 
 use bytes::Bytes;
-use gramme_engine::{Engine, EngineError, scan_prefix};
+use gramme_engine::{Engine, EngineError, EngineOp, scan_prefix};
 use gramme_merkle::{Digest, Leaf, leaf_of};
 use gramme_ring::{KeyHash, PartitionId};
 
 use crate::batch::{BatchOp, Namespace, RowKey, WriteBatch};
 use crate::buffer::Buffer;
 use crate::error::ReadError;
+use crate::layers::Row;
 use crate::object_map::BufferedRow;
 use crate::options::Options;
 use crate::rows;
@@ -76,7 +77,7 @@ pub(crate) fn sum_leaves(
 /// hints.
 ///
 /// Leaves and totals are recomputed from the readable rows, and unreadable rows are deleted. If `is_deep` is
-/// `true`, the chunks of large objects are read too.
+/// `true`, the chunks and layers of large objects are read too, and the layers of lost objects are removed.
 pub(crate) fn verify(
     engine: &dyn Engine,
     buffer: &mut Buffer,
@@ -102,6 +103,9 @@ pub(crate) fn verify(
     let reader =
         Reader { engine, indexer, known_partitions: &known_partitions, pending: &pending, validate_object };
     let found = reader.sum(&scope, &stored)?;
+    if !found.orphaned_layers.is_empty() {
+        engine.apply(found.orphaned_layers)?;
+    }
 
     let mut corrupt_partitions = compare_totals(buffer, &found.leaves, leaf_bits);
     let mut has_orphan_rows = false;
@@ -218,6 +222,8 @@ struct ScanTotals {
     hints: BTreeMap<(u64, u8), Leaf>,
     /// The rows to delete because they are corrupt or belong to no partition, each with the reason.
     unreadable: Vec<(RowKey, String)>,
+    /// The operations that remove the layers that no object lists.
+    orphaned_layers: Vec<EngineOp>,
 }
 
 impl ScanTotals {
@@ -247,6 +253,7 @@ impl ScanTotals {
             self.hints.entry(target).or_default().add(sum);
         }
         self.unreadable.extend(other.unreadable);
+        self.orphaned_layers.extend(other.orphaned_layers);
     }
 }
 
@@ -257,7 +264,7 @@ struct Reader<'a> {
     known_partitions: &'a KnownPartitions,
     pending: &'a BTreeMap<RowKey, BufferedRow>,
     /// If set, objects are read in full, including their chunks, and validated with this function.
-    validate_object: Option<fn(&Bytes) -> bool>,
+    validate_object: Option<fn(Row) -> bool>,
 }
 
 impl Reader<'_> {
@@ -265,10 +272,21 @@ impl Reader<'_> {
     fn sum(&self, scope: &Scope, stored: &Leaves) -> Result<ScanTotals, EngineError> {
         let mut found = self.read_all(scope)?;
         for (name, row) in self.pending {
-            if let BufferedRow::Data { digest, .. } = row
+            // sled can apply a part of a checkpoint, whose keys are then still in the log. A repair has already searched them.
+            if self.validate_object.is_none() && name.namespace != Namespace::Index {
+                let key = name.engine_key();
+                let end = gramme_engine::prefix_end(&key);
+                found.orphaned_layers.extend(self.find_orphaned_layers(&key, end.as_deref())?);
+            }
+            if let BufferedRow::Data { digest, value, layers } = row
                 && (name.namespace != Namespace::Data || scope.contains(name.hash))
             {
-                found.count(self.indexer, self.known_partitions, name, *digest);
+                // The log has verified the row, but not the layers that it keeps.
+                let checked = match layers.is_empty() {
+                    true => Ok(()),
+                    false => self.validate(|| rows::complete(self.engine, name, value.clone(), layers)),
+                };
+                self.record(&mut found, name, checked.map(|()| *digest))?;
             }
         }
         for (&(partition, number), leaf) in stored {
@@ -324,11 +342,35 @@ impl Reader<'_> {
         let mut failed = None;
         self.engine.range(from, to, &mut |key, header| {
             let read = RowKey::from_engine_key(key)
-                .map_or(Ok(()), |name| self.read_row(&mut found, name, key, &header));
+                .map_or(Ok(()), |name| self.read_row(&mut found, &name, key, &header));
             failed = read.err();
             failed.is_none()
         })?;
+        if failed.is_none() && self.validate_object.is_some() {
+            found.orphaned_layers = self.find_orphaned_layers(from, to)?;
+        }
         failed.map_or(Ok(found), Err)
+    }
+
+    /// Returns the operations that remove the unlisted layers of the keys in a range. A repair leaves such layers if it loses
+    /// a row, or the deletion of a layer. So does a checkpoint that is interrupted between a layer and its row.
+    fn find_orphaned_layers(&self, from: &[u8], to: Option<&[u8]>) -> Result<Vec<EngineOp>, EngineError> {
+        let mut ops = Vec::new();
+        let mut failed = None;
+        let to = rows::layer_prefix(to.unwrap_or(&[u8::MAX]));
+        self.engine.range(&rows::layer_prefix(from), Some(&to), &mut |key, _| {
+            let Some((name, id)) = rows::parse_layer_key(key) else { return true };
+            let pending = RowKey::from_engine_key(name).and_then(|name| self.pending.get(&name));
+            // The next checkpoint writes a buffered layer again, but would not remove it if it is dropped before then.
+            let is_kept = pending
+                .is_some_and(|row| row.layers().iter().any(|layer| layer.id == id && layer.bytes.is_none()));
+            match rows::may_have_layer(self.engine, name, id) {
+                Ok(false) if !is_kept => ops.push(EngineOp::Remove(key.to_vec())),
+                listed => failed = listed.err(),
+            }
+            failed.is_none()
+        })?;
+        failed.map_or(Ok(ops), Err)
     }
 
     /// Verifies one stored object row and adds it to the verification scan's totals in `found`.
@@ -339,28 +381,42 @@ impl Reader<'_> {
     fn read_row(
         &self,
         found: &mut ScanTotals,
-        name: RowKey,
+        name: &RowKey,
         key: &[u8],
         header: &Bytes,
     ) -> Result<(), EngineError> {
-        if self.pending.contains_key(&name) {
+        if self.pending.contains_key(name) {
             return Ok(());
         }
         let checked = rows::read_digest(key, header).and_then(|digest| {
-            let validate_object = self.validate_object.filter(|_| name.namespace != Namespace::Index);
-            let Some(validate_object) = validate_object else { return Ok(digest) };
-            match rows::get_data(self.engine, key, header) {
-                Ok((_, value)) if !validate_object(&value) => {
-                    Err(ReadError::Corrupt("the object failed validation"))
-                }
-                Ok(_) | Err(ReadError::NewerFormat) => Ok(digest),
-                Err(error) => Err(error),
+            if name.namespace != Namespace::Index {
+                self.validate(|| rows::get_data(self.engine, key, header))?;
             }
+            Ok(digest)
         });
+        self.record(found, name, checked)
+    }
+
+    /// Reads and validates a whole object, if this verification does so.
+    fn validate(&self, read: impl FnOnce() -> Result<Row, ReadError>) -> Result<(), ReadError> {
+        let Some(validate_object) = self.validate_object else { return Ok(()) };
+        match read().map(validate_object) {
+            Ok(false) => Err(ReadError::Corrupt("the object failed validation")),
+            Ok(true) | Err(ReadError::NewerFormat) => Ok(()),
+            Err(error) => Err(error),
+        }
+    }
+
+    fn record(
+        &self,
+        found: &mut ScanTotals,
+        name: &RowKey,
+        checked: Result<Digest, ReadError>,
+    ) -> Result<(), EngineError> {
         match checked {
-            Ok(digest) => found.count(self.indexer, self.known_partitions, &name, digest),
+            Ok(digest) => found.count(self.indexer, self.known_partitions, name, digest),
             Err(ReadError::Engine(error)) => return Err(error),
-            Err(error) => found.unreadable.push((name, error.to_string())),
+            Err(error) => found.unreadable.push((name.clone(), error.to_string())),
         }
         Ok(())
     }

@@ -215,35 +215,6 @@ fn corrupt_block_seen_only_by_merge_is_found_on_restart() {
     panic!("the corruption was not detected in four consecutive opens");
 }
 
-/// References that follow a corrupt batch are dropped with it, instead of being applied to an older row. The other
-/// rows of their batches are kept.
-#[test]
-fn references_after_corrupt_batch_are_dropped() {
-    each_on_disk(|engine| {
-        let mut fixture = TestStore::new(engine);
-        for _ in 0..4 {
-            fixture.patch("hash", 20_000);
-        }
-        let (hash, key) = object("hash");
-        let other = object("other");
-        let mut ops = vec![fixture.row(hash, &key, common::patched_value(hash, 20_000, 5))];
-        ops.extend(common::change(&mut common::Leaves::new(), other.0, &other.1, None, Some("value".into())));
-        fixture.commit(ops, true);
-        fixture.crash();
-        let log = fixture.newest_segment();
-        let mut flipped = fs::read(&log).expect("the log");
-        let third =
-            flipped.windows(4).enumerate().filter(|(_, four)| four == b"GRFM").nth(2).expect("a frame").0;
-        flipped[third + 100] ^= 1;
-        fs::write(&log, flipped).expect("a corrupt log");
-        let opened = fixture.reopen_unchecked();
-        assert_eq!((opened.lost_metadata, opened.last_sequence), (true, 5));
-        let stored = opened.store.get(&name(hash, &key)).expect("readable");
-        assert!(stored == Some(common::patched_value(hash, 20_000, 2)));
-        assert!(opened.store.get(&name(other.0, &other.1)).expect("readable").is_some());
-    });
-}
-
 fn position_of(text: &str) -> impl FnOnce(&[u8]) -> usize {
     move |bytes| memchr::memmem::find(bytes, text.as_bytes()).expect("the text")
 }

@@ -71,7 +71,7 @@ fn open(directory: &Path, options: Options, expected: &ExpectedContents) -> Outc
             opened.store.clear_corruption_marker();
             // Each remaining row must hold a value that was written, though not necessarily the newest.
             for (key, (hash, value)) in expected {
-                match opened.store.get(&name(*hash, key)) {
+                match common::get(&opened.store, &name(*hash, key)) {
                     Ok(stored) if stored.as_ref().is_none_or(|stored| stored.len() <= value.len()) => {}
                     result => {
                         return Outcome::SilentCorruption(format!("after corruption, {key:?} is {result:?}"));
@@ -96,7 +96,7 @@ fn open(directory: &Path, options: Options, expected: &ExpectedContents) -> Outc
 fn compare(store: &Store, expected: &ExpectedContents) -> Outcome {
     let mut outcome = Outcome::Intact;
     for (key, (hash, value)) in expected {
-        match store.get(&name(*hash, key)) {
+        match common::get(store, &name(*hash, key)) {
             Err(_) if store.reopen_reason().is_some() => return Outcome::Corrupt,
             Ok(Some(stored)) if stored == *value => {}
             stored => {
@@ -261,7 +261,7 @@ fn corruption_in_running_store_is_repaired_on_reopen() {
     let expected = fixture.expected().clone();
     let read = |fixture: &TestStore| {
         let right = |(key, (hash, value)): &(&Bytes, &(u64, Bytes))| {
-            let stored = fixture.store().get(&name(*hash, key)).ok().flatten();
+            let stored = common::get(fixture.store(), &name(*hash, key)).ok().flatten();
             stored.inspect(|stored| assert_eq!(stored, value)).is_some()
         };
         expected.iter().filter(right).count()

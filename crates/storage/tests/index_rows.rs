@@ -18,7 +18,7 @@ fn row(build: u64, number: u32) -> RowKey {
 }
 
 fn put(name: RowKey) -> BatchOp {
-    BatchOp::PutObject { name, digest: Digest::EMPTY, value: Bytes::new() }
+    BatchOp::PutObject { name, digest: Digest::EMPTY, value: Bytes::new(), layers: Box::default() }
 }
 
 /// Returns the rows of all pages of `range`, and the number of pages.

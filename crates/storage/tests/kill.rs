@@ -14,7 +14,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use bytes::Bytes;
-use common::{CommitWatcher, change, leaves_of, name, object, options, patched_value, value};
+use common::{CommitWatcher, change, layered_value, leaves_of, name, object, options, value};
 use gramme_storage::{EngineKind, Store, WriteBatch};
 
 const DIRECTORY: &str = "GRAMME_TEST_WRITER_DIRECTORY";
@@ -25,8 +25,7 @@ fn value_of(number: u64, hash: u64, generation: u64) -> Bytes {
     match (number % 5, generation % 11) {
         // Some objects are stored in chunks.
         (_, 0) => value(hash, 150_000, generation),
-        // Some are logged as references.
-        (0, _) => patched_value(hash, 8_000, generation),
+        (0, _) => layered_value(hash, 8_000, generation),
         _ => value(hash, 3_000, generation),
     }
 }
@@ -55,11 +54,13 @@ fn run_writer(directory: &Path) {
     let mut versions: BTreeMap<u64, Bytes> = BTreeMap::new();
     for number in 0..KEYS {
         let (hash, key) = object(&format!("key-{number}"));
-        versions.extend(opened.store.get(&name(hash, &key)).expect("readable").map(|value| (number, value)));
+        versions.extend(
+            common::get(&opened.store, &name(hash, &key)).expect("readable").map(|value| (number, value)),
+        );
     }
     let first = versions.values().map(generation).max().unwrap_or(0) + 1;
     for generation in first.. {
-        // Key 0 is written often, so that it has chains of references between any two checkpoints.
+        // Key 0 is written often, so that it changes several times between any two checkpoints.
         let number = if generation % 7 < 2 { 0 } else { generation * 7 % KEYS };
         let (hash, key) = object(&format!("key-{number}"));
         let new = value_of(number, hash, generation);
@@ -119,9 +120,7 @@ fn check(directory: &Path, acked: &BTreeMap<u64, u64>, at: &str) {
     assert!(opened.corrupt_partitions.is_empty(), "after a kill at {at}: {:?}", opened.corrupt_partitions);
     for (number, acked) in acked {
         let (hash, key) = object(&format!("key-{number}"));
-        let stored = opened
-            .store
-            .get(&name(hash, &key))
+        let stored = common::get(&opened.store, &name(hash, &key))
             .expect("readable")
             .unwrap_or_else(|| panic!("{number} at {at}"));
         let stored_generation = generation(&stored);

@@ -564,7 +564,12 @@ fn prefix_scan_merges_buffer_and_engine_in_both_directions() {
             let value = value(name.hash, if round % 9 == 0 { 9_000 } else { 30 }, round);
             model.insert(name.clone(), value.clone());
             fixture.commit(
-                vec![BatchOp::PutObject { digest: common::digest(&name.key, &value), name, value }],
+                vec![BatchOp::PutObject {
+                    digest: common::digest(&name.key, &value),
+                    name,
+                    value,
+                    layers: Box::default(),
+                }],
                 false,
             );
             if round == 120 {
@@ -589,7 +594,7 @@ fn pages(store: &Store, mut range: Range, limit: usize) -> Vec<(RowKey, bytes::B
     loop {
         let page = store.scan(&range, limit).expect("a readable store");
         assert!(page.rows.len() <= limit);
-        rows.extend(page.rows);
+        rows.extend(page.rows.into_iter().map(|(name, row)| (name, row.value)));
         if page.next.is_none() {
             return rows;
         }
@@ -608,14 +613,22 @@ fn hints_are_stored_separately_from_data() {
         for (target, size) in [(1, 10), (2, 9_000)] {
             let stored = value(hash, size, target);
             let digest = common::digest(&key, &stored);
-            fixture.commit(vec![BatchOp::PutObject { name: hint(target), digest, value: stored }], true);
+            fixture.commit(
+                vec![BatchOp::PutObject {
+                    name: hint(target),
+                    digest,
+                    value: stored,
+                    layers: Box::default(),
+                }],
+                true,
+            );
         }
         fixture.close_and_open();
         fixture.check();
-        assert_eq!(fixture.store().get(&hint(2)).expect("readable"), Some(value(hash, 9_000, 2)));
+        assert_eq!(common::get(fixture.store(), &hint(2)).expect("readable"), Some(value(hash, 9_000, 2)));
         assert_eq!(fixture.store().get(&hint(3)).expect("readable"), None);
         let range = Range::new(Namespace::Hint(1), 0, u64::MAX);
-        assert_eq!(fixture.store().scan(&range, 9).expect("readable").rows, [(hint(1), value(hash, 10, 1))]);
+        assert_eq!(pages(fixture.store(), range, 9), [(hint(1), value(hash, 10, 1))]);
         let digest = |size, target| common::digest(&key, &value(hash, size, target));
         let sum = |digest: Digest| Leaf { count: 1, sum: digest.0 };
         // An engine that verifies its own checksums is scanned only after corruption was reported.
@@ -635,7 +648,12 @@ fn hints_are_stored_separately_from_data() {
             [((1, at), sum(digest(10, 1))), ((2, at), sum(digest(9_000, 2)))].into()
         );
         fixture.commit(vec![BatchOp::DeleteObject { name: hint(2) }], true);
-        let changed = BatchOp::PutObject { name: hint(1), digest: digest(30, 1), value: value(hash, 30, 1) };
+        let changed = BatchOp::PutObject {
+            name: hint(1),
+            digest: digest(30, 1),
+            value: value(hash, 30, 1),
+            layers: Box::default(),
+        };
         fixture.commit(vec![changed], true);
         // The log takes precedence over the engine.
         assert_eq!(verify(&mut fixture), [((1, at), sum(digest(30, 1)))].into());

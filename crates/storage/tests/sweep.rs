@@ -18,8 +18,8 @@ use std::{env, fs, thread};
 
 use bytes::Bytes;
 use common::{
-    CommitWatcher, Leaves, change, copy_dir, flip, leaves_of, name, object, patched_value, short_of_space,
-    tables,
+    CommitWatcher, Leaves, change, copy_dir, flip, layered_value, leaves_of, name, object, patched_value,
+    short_of_space, tables,
 };
 use gramme_storage::{BatchOp, EngineKind, OpenedStore, Options, Store, WriteBatch};
 use rustix::io::Errno;
@@ -65,7 +65,8 @@ impl Workload {
             _ => (write % KEYS, Some(300)),
         };
         let (hash, key) = object(&format!("key-{number}"));
-        (hash, key, size.map(|size| patched_value(hash, size, write)))
+        let value = if self == Self::Lifecycle && number % 3 == 1 { layered_value } else { patched_value };
+        (hash, key, size.map(|size| value(hash, size, write)))
     }
 
     fn options(self, store: &Path) -> Options {
@@ -142,7 +143,7 @@ impl<'a> Run<'a> {
         for _ in 0..count {
             let write = *self.writes;
             let (hash, key, new) = self.workload.nth_write(write);
-            let old = self.store.get(&name(hash, &key)).ok()?;
+            let old = common::get(&self.store, &name(hash, &key)).ok()?;
             let mut ops = change(&mut self.leaves, hash, &key, old.as_ref(), new);
             ops.push(BatchOp::Meta { name: write.to_string().into(), value: Bytes::new() });
             *self.writes += 1;
@@ -333,7 +334,7 @@ fn check_store(workload: Workload, path: &Path, output: &str) -> Result<(), Stri
     for (name, value) in
         writes.map(|(hash, key, value)| (name(hash, &key), value)).collect::<BTreeMap<_, _>>()
     {
-        if opened.store.get(&name).map_err(|error| error.to_string())? != value {
+        if common::get(&opened.store, &name).map_err(|error| error.to_string())? != value {
             return Err(format!("{:?} has a wrong value", name.key));
         }
     }

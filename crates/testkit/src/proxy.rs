@@ -9,7 +9,7 @@
 
 use std::collections::{BTreeMap, BinaryHeap};
 use std::net::{SocketAddr, UdpSocket};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
@@ -35,6 +35,7 @@ type FaultMatrix = Mutex<Vec<Vec<PathFaults>>>;
 /// A running proxy, which stops on drop.
 pub struct Proxy {
     faults: Arc<FaultMatrix>,
+    sent_bytes: Arc<AtomicU64>,
     stop: Arc<AtomicBool>,
 }
 
@@ -53,6 +54,7 @@ impl Proxy {
         let others = nodes.len();
         let faults = Arc::new(Mutex::new(vec![vec![PathFaults::default(); others + 1]; others + 1]));
         let stop = Arc::new(AtomicBool::new(false));
+        let sent_bytes = Arc::new(AtomicU64::new(0));
         let (late, waiting) = mpsc::channel();
         std::thread::spawn(move || deliver(&waiting));
         let listen: Vec<SocketAddr> = nodes.iter().map(|(_, listens)| *listens).collect();
@@ -62,9 +64,15 @@ impl Proxy {
             let target = *listens;
             let stop = Arc::clone(&stop);
             let faults = Arc::clone(&faults);
+            let sent_bytes = Arc::clone(&sent_bytes);
             let late = late.clone();
-            let forwarder =
-                move |from, to| Forwarder { faults: Arc::clone(&faults), from, to, delayed: late.clone() };
+            let forwarder = move |from, to| Forwarder {
+                faults: Arc::clone(&faults),
+                sent_bytes: Arc::clone(&sent_bytes),
+                from,
+                to,
+                delayed: late.clone(),
+            };
             std::thread::spawn(move || {
                 let mut pairs = BTreeMap::new();
                 let connect = |source: SocketAddr| {
@@ -86,7 +94,12 @@ impl Proxy {
                 });
             });
         }
-        Ok(Self { faults, stop })
+        Ok(Self { faults, sent_bytes, stop })
+    }
+
+    /// Returns the total size of the datagrams that were sent through the proxy.
+    pub fn sent_bytes(&self) -> u64 {
+        self.sent_bytes.load(Ordering::Relaxed)
     }
 
     /// Sets the faults for traffic from node `from` to node `to`.
@@ -112,6 +125,7 @@ impl Drop for Proxy {
 /// The sender of datagrams in one direction between two nodes, which applies that direction's faults.
 struct Forwarder {
     faults: Arc<FaultMatrix>,
+    sent_bytes: Arc<AtomicU64>,
     from: usize,
     to: usize,
     delayed: mpsc::Sender<DelayedDatagram>,
@@ -119,6 +133,7 @@ struct Forwarder {
 
 impl Forwarder {
     fn forward(&self, socket: &Arc<UdpSocket>, to: SocketAddr, bytes: &[u8]) {
+        self.sent_bytes.fetch_add(bytes.len() as u64, Ordering::Relaxed);
         let path = self.faults.lock()[self.from][self.to];
         let mut rng = rand::rng();
         if path.is_blocked || rng.random_range(0..100) < path.loss {

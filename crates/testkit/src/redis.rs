@@ -161,6 +161,28 @@ impl RawClient {
         commands.lines().map(|_| self.reply()).collect()
     }
 
+    /// Sends a command whose words are separated by spaces, and returns the bulk strings in its reply. Fails on an error.
+    pub fn strings(&mut self, command: &str) -> anyhow::Result<Vec<String>> {
+        self.send(command)?;
+        let reply = self.read()?;
+        ensure!(!reply.is_error(), "{command:.200}: {reply}");
+        Ok(reply.strings().into_iter().map(String::from_utf8).collect::<Result<_, _>>()?)
+    }
+
+    /// Runs a complete iteration of a command such as `SSCAN key`, and returns the strings of all pages.
+    pub fn scan(&mut self, command: &str, options: &str) -> anyhow::Result<Vec<String>> {
+        let mut cursor = "0".to_owned();
+        let mut found = Vec::new();
+        loop {
+            let mut page = self.strings(&format!("{command} {cursor} {options}"))?.into_iter();
+            cursor = page.next().context("the reply has no cursor")?;
+            found.extend(page);
+            if cursor == "0" {
+                return Ok(found);
+            }
+        }
+    }
+
     /// Sends commands and checks that their concatenated replies start with `expected`.
     pub fn expect(&mut self, commands: &str, expected: &str) -> anyhow::Result<()> {
         let replies = self.query(commands)?;

@@ -64,8 +64,12 @@ messages! {
         /// If set, the request's key is a prefix within a key group, and the replica returns the rows in this
         /// range that start with the prefix.
         pub key_range: Option<KeyRange>,
-        /// Whether the reply must contain the values of `dots` regardless of their size.
-        pub needs_values: bool,
+        /// The versions that the reader knows, if it is fetching values. The reply must then contain the values of `dots`
+        /// and of all unknown versions, regardless of their size.
+        pub known: Option<Context>,
+        /// The merged replies of several replicas, without the layers that the recipient has. If set, the excerpt must
+        /// describe their merge with the recipient's versions. Nothing is stored.
+        pub merged: Option<Bytes>,
         /// The part of a collection that the client needs. The replica may send an excerpt in place of its large
         /// values, even if `omit_above_bytes` is 0.
         pub projection: Option<Projection>,
@@ -124,7 +128,8 @@ messages! {
         /// The versions whose values the replica omitted from the reply.
         pub omitted: Vec<Dot>,
         pub range_rows: RangeRows,
-        /// The part of the collection that the read's projection selects, taken from the versions in this reply.
+        /// The part of the collection that the read's projection selects, taken from the versions in this reply and in
+        /// [`ReadExtras::merged`].
         pub excerpt: Option<Excerpt>,
     }
 
@@ -154,7 +159,7 @@ messages! {
         pub object: Bytes,
     }
 
-    /// A read repair request, which sends a key's full state to a stale replica.
+    /// A read repair request, which sends a key's state to a stale replica.
     pub struct Repair {
         pub header: RequestHeader,
         pub key: Key,
@@ -174,8 +179,10 @@ messages! {
         /// The versions in the request that the replica has already seen superseded.
         pub superseded: Vec<Dot>,
         /// The replica's versions that superseded the written ones, encoded as a stored object. Empty if
-        /// those were garbage-collected.
+        /// those were garbage-collected. The layers that the sender of the request has are withheld.
         pub object: Bytes,
+        /// The withheld layers that the replica lacks, if the status is [`ReplicaStatus::MissingLayers`].
+        pub missing_layers: Vec<Dot>,
     }
 
     /// The key, mutation and options that a coordinator needs to execute a put.
@@ -420,6 +427,8 @@ messages! {
     /// quorum-eligible.
     pub struct HintReply {
         pub header: ReplyHeader,
+        /// The withheld layers that the replica lacks, if the status is [`ReplicaStatus::MissingLayers`].
+        pub missing_layers: Vec<Dot>,
     }
 
     /// A membership gossip message. It has no reply; any response is another gossip message.

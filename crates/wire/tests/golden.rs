@@ -278,8 +278,23 @@ fn peer_messages() -> Vec<PeerMessage> {
                 key_range: Some(key_range()),
                 dots: vec![Dot::new(Actor(1), 2)],
                 session: context(),
-                needs_values: true,
-                projection: Some(gramme_object::Projection { names: vec!["f".into()], needs_length: true }),
+                known: Some(context()),
+                merged: Some("o".into()),
+                projection: Some(gramme_object::Projection {
+                    names: vec!["f".into()],
+                    needs_length: true,
+                    selectors: vec![
+                        gramme_object::Selector::Range {
+                            range: gramme_object::MemberRange::ALL,
+                            is_reversed: true,
+                            offset: 1,
+                            limit: 2,
+                        },
+                        gramme_object::Selector::Rank("m".into()),
+                        gramme_object::Selector::Sample { count: -3, seed: 4 },
+                        gramme_object::Selector::Page { cursor: 5, count: 6 },
+                    ],
+                }),
             })),
         }),
         PeerMessage::ReadReply(ReadReply::new(
@@ -309,6 +324,7 @@ fn peer_messages() -> Vec<PeerMessage> {
             position: position(2),
             superseded: vec![Dot::new(Actor(4), 5)],
             object: "o".into(),
+            missing_layers: vec![Dot::new(Actor(6), 7)],
         }),
         PeerMessage::Repair(Repair {
             header: header(),
@@ -367,7 +383,10 @@ fn peer_messages() -> Vec<PeerMessage> {
         }),
         PeerMessage::Gossip(Gossip { message: gossip_message() }),
         PeerMessage::Hint(Hint { header: header(), key: key(), object: "o".into() }),
-        PeerMessage::HintReply(HintReply { header: reply(ReplicaStatus::HintsFull) }),
+        PeerMessage::HintReply(HintReply {
+            header: reply(ReplicaStatus::HintsFull),
+            missing_layers: vec![Dot::new(Actor(6), 7)],
+        }),
         PeerMessage::CatchingUp(gramme_wire::peer::CatchingUp { node: NodeId(7) }),
         PeerMessage::Roots(Roots {
             digest: 1,
@@ -847,9 +866,16 @@ fn features_of_next_version_raise_message_version() {
 #[test]
 fn unknown_status_or_error_decodes_as_generic_failure() {
     let mut body = Vec::new();
-    PeerMessage::HintReply(HintReply { header: reply(ReplicaStatus::Superseded) }).encode(&mut body);
+    PeerMessage::HintReply(HintReply {
+        header: reply(ReplicaStatus::Superseded),
+        missing_layers: Vec::new(),
+    })
+    .encode(&mut body);
     body[1] = 77;
-    let failed = PeerMessage::HintReply(HintReply { header: reply(ReplicaStatus::Failed) });
+    let failed = PeerMessage::HintReply(HintReply {
+        header: reply(ReplicaStatus::Failed),
+        missing_layers: Vec::new(),
+    });
     assert_eq!(PeerMessage::decode(failed.method(), body.into(), LATEST), Ok(failed));
     let decoded = ClientMessage::decode(6, vec![1, 1, 0, 0, 0, 0, 0, 0, 0, 0, 99, 0].into(), LATEST);
     assert_eq!(decoded, Ok(ClientMessage::PutReply(PutReply { ring: 1, outcome: Err(PutError::Other) })));

@@ -105,13 +105,10 @@ enum BenchCommand {
         #[arg(long, value_name = "PROGRAM")]
         against: Option<PathBuf>,
     },
-    /// Compare the cost of commands on collections of 10 and 10,000 members
+    /// Compare the cost of commands on leaderboards, and on hashes that exceed the cache (ignores --max-memory-mib)
     Collections {
         #[command(flatten)]
         comparison: Comparison,
-        /// Number of slices of each load
-        #[arg(long, default_value = "5")]
-        rounds: NonZeroUsize,
     },
     /// Compare compare-and-set on strict keys with a plain put and with etcd's transaction (needs etcd)
     Strict {
@@ -181,9 +178,7 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
             mixed::run(&comparison.programs(&gramme()?), keys.get(), *write_percent, rounds.get())
         }
         Some(BenchCommand::Memory { against }) => memory::run(&gramme()?, against.as_deref()),
-        Some(BenchCommand::Collections { comparison, rounds }) => {
-            collections::run(&comparison.programs(&gramme()?), rounds.get())
-        }
+        Some(BenchCommand::Collections { comparison }) => collections::run(&comparison.programs(&gramme()?)),
         Some(BenchCommand::Strict { etcd }) => strict::run(&gramme()?, etcd),
         Some(BenchCommand::Failover(options)) => failover::run(&gramme()?, options),
         Some(BenchCommand::Saturation { against, minutes }) => {

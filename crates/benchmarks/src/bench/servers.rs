@@ -40,7 +40,7 @@ pub(super) struct Comparison {
 }
 
 #[derive(Clone, Copy, PartialEq)]
-pub(super) enum Kind {
+enum Kind {
     Gramme,
     Valkey,
     Kvrocks,
@@ -51,7 +51,7 @@ pub(super) enum Kind {
 pub(super) struct Program<'a> {
     pub(super) name: &'static str,
     path: &'a Path,
-    pub(super) kind: Kind,
+    kind: Kind,
     max_memory_mib: Option<usize>,
 }
 

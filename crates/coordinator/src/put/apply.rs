@@ -8,17 +8,18 @@ use gramme_cluster::{ClusterState, MAX_WRITE_DELAY_MS};
 use gramme_gossip::MemberState;
 use gramme_object::{
     CommandContext, CommandOutcome, CrdtOutcome, CrdtWrite, Freshness, Key, Mutation, MutationError,
-    MutationResult, NewVersion, Object, PatchPolicy, Replies, TimeBounds, Timestamp,
+    MutationResult, NewVersion, Object, PatchPolicy, Replies, TimeBounds, Timestamp, limits,
 };
 use gramme_quorum::{GetFsm, PutError};
-use gramme_ring::PartitionId;
+use gramme_ring::{NodeId, PartitionId};
 use gramme_shard::ShardContext;
 use gramme_step::StepContext;
 use gramme_vclock::Actor;
 use gramme_wire::peer::DiskPressure;
 
-use super::{Draft, PutParams, ScriptOutcome};
-use crate::route::preferred_owners;
+use super::{Draft, Execution, PutParams, ScriptOutcome, execute};
+use crate::memory::InFlightMemory;
+use crate::route::is_preferred_owner;
 
 /// The result of the read that precedes a put.
 #[derive(Debug)]
@@ -32,6 +33,11 @@ impl CurrentValue {
     pub(crate) fn new(object: Object, get: &GetFsm) -> Self {
         Self { object, agreeing_owners: if get.replicas_agree() { get.owners_responded() } else { 0 } }
     }
+
+    /// Returns `true` if the key's writes are small on average, although one of them may be large.
+    pub(super) fn has_small_writes(&self) -> bool {
+        self.object.has_patch()
+    }
 }
 
 /// The result of applying a put's mutation.
@@ -41,8 +47,8 @@ pub(super) enum Applied {
     Unchanged(Replies),
     /// A read from every owner would let the put compact the key's metadata.
     NeedsCompleteRead,
-    /// The mutation has scripts, which must run on the private copy `write`.
-    NeedsInterpreter {
+    /// The mutation must run on another thread, on the private copy `write`.
+    Deferred {
         write: Box<CrdtWrite>,
         had_versions: bool,
     },
@@ -60,15 +66,26 @@ impl From<CommandOutcome> for Applied {
     }
 }
 
-/// Returns `true` if a small CRDT command would replicate a much larger value.
+/// Returns `true` if a small CRDT command may replicate a much larger value, and too little memory is free for that.
 ///
-/// Such commands can arrive faster than the network can send the resulting writes.
-pub(super) fn is_amplified(local: &ShardContext<'_>, hashed_key: &HashedKey, mutation: &Mutation) -> bool {
-    let siblings =
-        local.store.cached(hashed_key).into_iter().flat_map(|cached| cached.object.siblings().iter());
+/// Such commands can arrive faster than the network can send the resulting writes. Few writes to a collection are
+/// large, so they are rejected later than those to a string.
+pub(super) fn lacks_memory(
+    local: &ShardContext<'_>,
+    memory: &InFlightMemory,
+    hashed_key: &HashedKey,
+    mutation: &Mutation,
+) -> bool {
+    let max_bytes = local.cx.limits.in_flight_bytes;
+    if !memory.is_full(max_bytes / 8) || !hashed_key.key.is_crdt() {
+        return false;
+    }
+    let Some(cached) = local.store.cached(hashed_key) else { return false };
+    let siblings = cached.object.siblings().iter();
     let stored: usize =
         siblings.filter_map(|(_, sibling)| Some(sibling.content.as_ref()?.as_bytes().len())).sum();
-    hashed_key.key.is_crdt() && stored > 2 * mutation.size() + (16 << 10)
+    stored > 2 * mutation.size() + (16 << 10)
+        && (cached.object.collection_bytes() == 0 || memory.is_full(max_bytes / 2))
 }
 
 /// Returns `true` if a read from every owner is likely to succeed, and would include every acknowledged write
@@ -90,16 +107,25 @@ pub(super) fn can_read_completely(local: &ShardContext<'_>, partition: Partition
 /// Returns the conditions for a patch, or `None` if an owner is low on disk space.
 ///
 /// Such an owner accepts only writes that add no data, and a patch that removes a member is larger than none.
-fn patch_policy(cx: &StepContext, cluster: &ClusterState, hashed_key: &HashedKey) -> Option<PatchPolicy> {
+fn patch_policy(
+    cx: &StepContext,
+    cluster: &ClusterState,
+    hashed_key: &HashedKey,
+    object: &Object,
+) -> Option<PatchPolicy> {
     let pressures = cluster
         .map
         .all_owners(hashed_key.partition)
         .filter_map(|owner| Some(cluster.peers.recent_heartbeat(owner, cx.now.monotonic)?.disk_pressure));
     pressures.chain([cx.disk_pressure]).all(|pressure| pressure == DiskPressure::Normal).then(|| {
+        let local_id = cx.local_id();
+        let mut writers = object.active_writers(cluster.clock.now_ms(cx.now)).into_iter().map(NodeId);
         PatchPolicy {
             min_base_bytes: cx.limits.patch_base_bytes,
-            max_total_bytes: cx.limits.collection_bytes,
-            position: 1 + preferred_owners(cluster, cx.local_id(), hashed_key),
+            absorb_percent: cx.limits.absorb_percent,
+            max_total_bytes: limits::max_layer_bytes(cx.limits.collection_bytes),
+            leads: !writers
+                .any(|node| node != local_id && is_preferred_owner(cluster, local_id, node, hashed_key)),
         }
     })
 }
@@ -113,14 +139,15 @@ pub(super) fn apply_mutation(
     scripts: Option<Box<ScriptOutcome>>,
 ) -> Result<Applied, PutError> {
     let ShardContext { cx, cluster, store } = local;
-    let Some(stored) = store.cached(hashed_key).map(|cached| Arc::clone(&cached.object)) else {
+    let Some(cached) = store.cached(hashed_key) else {
         debug_panic!("the key is not loaded");
         return Err(PutError::Disk);
     };
+    let stored = Arc::clone(&cached.object);
     // The sender may have given up on a late put, and its client may have written the key again.
     let is_late = params.options.start_by_ms.is_some_and(|limit| limit <= cx.now.wall_clock_us / 1_000)
         && !scripts.as_ref().is_some_and(|scripts| matches!(scripts.outcome, CrdtOutcome::Unchanged(_)));
-    if is_late && !planted!(StartLateForward) || cx.commits.is_over_hard_limit(&cx.limits) {
+    if is_late && !planted!(StartLateForward) || !store.can_stage(cx, cached) {
         return Err(PutError::Overloaded);
     }
     let partition = hashed_key.partition;
@@ -159,11 +186,10 @@ pub(super) fn apply_mutation(
         let context =
             command_context(local, hashed_key, params, &object, copies, *freshness, time, new_version);
         let had_versions = !stored.versions().is_empty();
-        match mutation.has_scripts() {
-            true => object
-                .begin_write(mutation, context)
-                .map(|write| Applied::NeedsInterpreter { write: Box::new(write), had_versions }),
-            false => object.apply_commands(mutation, context).map(Applied::from),
+        match execute(mutation, &local.cx.limits, || object.begin_write(mutation, context)) {
+            Ok(Execution::Done(outcome)) => Ok(object.commit(outcome, dot).into()),
+            Ok(Execution::Deferred(write)) => Ok(Applied::Deferred { write, had_versions }),
+            Err(error) => Err(error),
         }
     } else {
         let result = object.apply(mutation.clone(), params.properties.policy(), time, || new_version);
@@ -263,7 +289,7 @@ fn command_context(
         max_collection_bytes: cx.limits.collection_bytes,
         max_string_bytes: cx.limits.string_bytes,
         patches: (object.collection_bytes() >= cx.limits.patch_base_bytes)
-            .then(|| patch_policy(cx, cluster, hashed_key))
+            .then(|| patch_policy(cx, cluster, hashed_key, object))
             .flatten(),
     }
 }

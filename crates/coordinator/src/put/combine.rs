@@ -11,7 +11,8 @@
 //! stay within their time limits.
 //!
 //! After a batch that wrote a large value, the next one is delayed in proportion to the time that it took. A
-//! large hot key then gets larger batches, and leaves most of the node's time to other keys.
+//! large hot key then gets larger batches, and leaves most of the node's time to other keys. A collection with patches
+//! is not delayed, because its large writes are rare.
 
 use std::collections::{BTreeMap, VecDeque};
 

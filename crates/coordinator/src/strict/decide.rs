@@ -6,13 +6,14 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use gramme_base::planted;
-use gramme_object::{CrdtOutcome, CrdtWrite, MutationError, Object, Rank, Replies, TimeBounds, WholeObject};
+use gramme_object::{CrdtOutcome, CrdtWrite, Object, Rank, Replies, TimeBounds, WholeObject};
 use gramme_quorum::{Interruption, PutError};
 use gramme_shard::ShardContext;
 use gramme_step::WriteWaiter;
 use gramme_wire::peer::{Priority, PutOutput, ReplicaStatus};
 
 use super::{Answer, Proposal, Stage, WritesInFlight, is_majority, is_strict_read};
+use crate::put::{Execution, execute};
 
 /// The next stage of an operation.
 pub(super) enum Decision {
@@ -30,7 +31,7 @@ pub(super) enum Decision {
 
 /// The result of running an operation on a version.
 enum Evaluation {
-    NeedsInterpreter(Box<CrdtWrite>),
+    Deferred(Box<CrdtWrite>),
     Done(Result<CrdtOutcome, PutError>),
 }
 
@@ -62,7 +63,7 @@ pub(super) fn decide(
     }
     let (version, replies) =
         match script_outcome.map_or_else(|| evaluate(local, proposal, &current, now_ms), Evaluation::Done) {
-            Evaluation::NeedsInterpreter(write) => {
+            Evaluation::Deferred(write) => {
                 proposal.stage = Stage::Scripts { base: current.rank(), now_ms, outcome: None };
                 return Ok(Decision::RunScripts(write));
             }
@@ -162,19 +163,13 @@ fn evaluate(local: &mut ShardContext<'_>, proposal: &Proposal, current: &Object,
     let collection_bytes = local.cx.limits.collection_bytes;
     let string_bytes = local.cx.limits.string_bytes;
     let random = local.cx.random();
-    let outcome = match current.begin_strict_write(
-        &put.mutation,
-        now_ms,
-        ttl,
-        collection_bytes,
-        string_bytes,
-        random,
-    ) {
-        Ok(write) if put.mutation.has_scripts() => return Evaluation::NeedsInterpreter(Box::new(write)),
-        Ok(write) => write.run_all(&put.mutation, |_, _| Err(MutationError::ScriptTimeout { limit_ms: 0 })),
-        Err(rejection) => Err(rejection),
-    };
-    Evaluation::Done(outcome.map_err(PutError::Rejected))
+    let begin =
+        || current.begin_strict_write(&put.mutation, now_ms, ttl, collection_bytes, string_bytes, random);
+    match execute(&put.mutation, &local.cx.limits, begin) {
+        Ok(Execution::Done(outcome)) => Evaluation::Done(Ok(outcome)),
+        Ok(Execution::Deferred(write)) => Evaluation::Deferred(write),
+        Err(rejection) => Evaluation::Done(Err(PutError::Rejected(rejection))),
+    }
 }
 
 /// Returns the wall clock time of this node in Unix milliseconds, unless clock skew makes it uncertain whether

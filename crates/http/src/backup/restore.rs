@@ -126,10 +126,13 @@ async fn restore_key(
     options: &Options,
 ) -> Result<Outcome, HttpError> {
     let now_ms = handle.shared.clock.unix_time().as_millis() as u64;
-    let saved = Object::decode(row).map_err(|_| RequestError::MalformedRow(key.clone()))?;
+    let offload = &handle.shared.offload;
+    let row_bytes = if key.is_crdt() { row.len() } else { 0 };
+    let row = row.clone();
+    let saved = offload.run(row_bytes, move || Object::decode(&row)).await;
+    let saved = saved.map_err(|_| RequestError::MalformedRow(key.clone()))?;
     let saved = saved.visible(resolution, TimeBounds::exact(now_ms)).unwrap_or_default();
-    let saved = distinct_values(&saved);
-    if saved.is_empty() {
+    if !saved.has_value() {
         return Ok(Outcome::Expired);
     }
     let read_options = match options.delivered_at_ms.filter(|_| !key.is_strict()) {
@@ -137,11 +140,24 @@ async fn restore_key(
         None => options.read.clone(),
     };
     let backdate_to_ms = options.delivered_at_ms.unwrap_or(now_ms);
+    let has_siblings = resolution == ConflictResolution::Siblings;
+    let existing = options.existing;
+    let plan_puts = |current: VisibleObject| {
+        let saved = saved.clone();
+        let key = key.clone();
+        let read_options = read_options.clone();
+        offload.run(saved.collection_bytes() + current.collection_bytes(), move || {
+            let (outcome, values) =
+                plan(&distinct_values(&saved), &distinct_values(&current), has_siblings, existing);
+            let puts: Vec<ClientPut> =
+                values.iter().map(|value| put(key.clone(), value, &read_options)).collect();
+            (outcome, puts)
+        })
+    };
     if expects_missing
         && !options.is_dry_run
-        && let [value] = saved.as_slice()
+        && let Ok([mut put]) = <[ClientPut; 1]>::try_from(plan_puts(VisibleObject::default()).await.1)
     {
-        let mut put = put(key.clone(), value, &read_options);
         put.options.backdate_to_ms = Some(backdate_to_ms);
         put.precondition.if_none_match = Some(vec![ETag::Any]);
         match write(handle, put).await {
@@ -152,14 +168,12 @@ async fn restore_key(
         }
     }
     let found = read(handle, ClientGet::new(key.clone(), read_options.clone())).await?;
-    let has_siblings = resolution == ConflictResolution::Siblings;
-    let (outcome, values) = plan(&saved, &distinct_values(&found.object), has_siblings, options.existing);
-    if options.is_dry_run || values.is_empty() {
+    let (outcome, puts) = plan_puts(found.object).await;
+    if options.is_dry_run || puts.is_empty() {
         return Ok(outcome);
     }
     let mut has_written = false;
-    for value in &values {
-        let mut put = put(key.clone(), value, &read_options);
+    for mut put in puts {
         put.options.backdate_to_ms = (outcome == Outcome::Restored).then_some(backdate_to_ms);
         match outcome {
             // Further values become siblings of the first one.

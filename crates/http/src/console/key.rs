@@ -40,7 +40,12 @@ pub(super) async fn render(handle: &Handle, key: &Key, offset: usize, status: &S
     };
     let read = || requests::read(handle, ClientGet::new(key.clone(), GetOptions::default()));
     let versions = match memory::read_reserved(handle, read, stored_bytes).await {
-        Ok((found, _reservation)) => versions(handle, key, &found.object, offset),
+        Ok((found, _reservation)) => {
+            let bytes = found.object.collection_bytes();
+            let own_handle = handle.clone();
+            let key = key.clone();
+            handle.shared.offload.run(bytes, move || versions(&own_handle, &key, &found.object, offset)).await
+        }
         Err(error) => {
             html! { p.warning { "The value cannot be read: " (page::with_commands(error.message())) } }
         }
@@ -66,7 +71,7 @@ fn visible_twin(handle: &Handle, key: &Key) -> Option<Key> {
 }
 
 fn stored_bytes(found: &GetResult) -> usize {
-    found.object.contents().map(|content| content.as_bytes().len()).sum()
+    found.object.size()
 }
 
 fn versions(handle: &Handle, key: &Key, object: &VisibleObject, offset: usize) -> Markup {
@@ -167,16 +172,15 @@ fn value(key: &Key, view: &ValueView, offset: usize, limit: usize) -> Markup {
             (data::pager((offset > 0).then(|| page(0)), (end < total).then(|| page(end))))
         }
     };
-    let indexes = |total: usize| (0..total).skip(offset).take(PAGE_ITEMS);
     match view {
         ValueView::String(content) => text::value(content.as_body(), limit),
         ValueView::Hash(hash) => {
-            let names = indexes(hash.len()).filter_map(|index| hash.name_at(index));
+            let names = hash.names().skip(offset).take(PAGE_ITEMS);
             let rows = html! { @for name in names { tr { (cell(&name)) (cell(&hash.get(&name).unwrap_or_default())) } } };
             collection(hash.len(), &[Text("field"), Text("value")], rows)
         }
         ValueView::Set(set) => {
-            let names = indexes(set.len()).filter_map(|index| set.name_at(index));
+            let names = set.names().skip(offset).take(PAGE_ITEMS);
             collection(set.len(), &[Text("member")], html! { @for name in names { tr { (cell(&name)) } } })
         }
         ValueView::SortedSet(set) => {

@@ -42,8 +42,10 @@ fn expensive_clients_do_not_make_a_node_suspect() -> anyhow::Result<()> {
         }
     }
     // A backtracking matcher would compare this pattern at every position of every member.
-    let scan = format!("SSCAN large 0 MATCH *{}x\n", "0".repeat(250));
-    readers[0].expect(&scan.repeat(2), "*2|$1|0|*0|")?;
+    let options = format!("MATCH *{}x COUNT {}", "0".repeat(250), SET_SIZE.0);
+    for _ in 0..2 {
+        ensure!(readers[0].scan("SSCAN large", &options)?.is_empty(), "a member matches the pattern");
+    }
     // The reads of a block share one get, and each compiles its pattern even if the key is absent.
     let scans = format!("SSCAN absent 0 MATCH {}\n", "?".repeat(4_096)).repeat(SCANS_PER_BLOCK);
     let expected = format!("+OK|{}*{SCANS_PER_BLOCK}|*2|$1|0|*0|", "+QUEUED|".repeat(SCANS_PER_BLOCK));

@@ -1,27 +1,29 @@
 //! The write path for CRDT keys: merges all versions, runs the commands, and replaces the versions with a
-//! single one, or with a [patch](crate::crdt::patch) and its bases.
+//! single one, or with a [patch](crate::crdt::patch) and the layers that it keeps.
 //!
 //! A write has three stages: [`Object::begin_write`] makes a private copy of the key, [`CrdtWrite::run_all`]
 //! changes the copy, and [`Object::commit`] adds the result as a new version. The second stage needs no access
-//! to the store, so a write with scripts runs it on another thread.
+//! to the store, so a write that has scripts or processes much data runs it on another thread.
 
 use bytes::Bytes;
 use gramme_base::planted;
 use gramme_vclock::{Actor, Context, Dot};
 
-use crate::crdt::element::{Kind, WriteOrigin};
+use crate::crdt::element::WriteOrigin;
 use crate::crdt::executor::CommandExecutor;
-use crate::crdt::layout::EncodedState;
-use crate::crdt::state::CrdtState;
+use crate::crdt::layout::live_bytes;
+use crate::crdt::state::{CrdtState, NewState};
 use crate::strict::{ENDLESS_WRITE, HAD_VALUE};
 use crate::{
-    Command, CommandError, ConflictResolution, MemberRange, Mutation, MutationError, MutationResult,
-    NewVersion, Object, PatchPolicy, PreconditionFailed, Projection, Replies, Reply, Score, Script, Sibling,
-    TimeBounds, Timestamp, ValueView, WriteOp, limits, write_id,
+    Command, CommandError, ConflictResolution, Mutation, MutationError, MutationResult, NewVersion, Object,
+    PatchPolicy, PreconditionFailed, Replies, Reply, Script, Sibling, TimeBounds, Timestamp, ValueView,
+    WriteOp, limits, write_id,
 };
 
 /// The number of writers in a key's state from which a new writer tries to remove the idle ones.
 const MAX_WRITERS: usize = 16;
+/// The number of bytes that a fold processes in the time in which a command changes one member.
+const BYTES_PER_MEMBER: usize = 256;
 
 /// The coordinator's inputs to a CRDT write: the time, the new version's identity, how current its copy of
 /// the key is, and limits.
@@ -94,8 +96,6 @@ pub struct CrdtWrite {
     has_too_many_writers: bool,
     max_collection_bytes: usize,
     patches: Option<PatchPolicy>,
-    /// The whole versions that a patch does not supersede.
-    bases: Vec<Dot>,
     can_grow: bool,
     /// For a strict key, whether it had a value before the write.
     strict_existed: Option<bool>,
@@ -107,7 +107,7 @@ pub struct CrdtVersion {
     actor: Actor,
     context: Context,
     /// The versions in `context` that remain, because the new version is a patch.
-    bases: Box<[Dot]>,
+    kept: Box<[Dot]>,
     pub(crate) sibling: Sibling,
 }
 
@@ -121,36 +121,10 @@ impl CrdtWrite {
 
     /// Returns the current value and its expiry time in Unix milliseconds, or `None` if the key is absent.
     ///
-    /// Takes O(n) time for a hash or set of n elements that has changed or has concurrent versions.
+    /// The time depends on the changes since the previous call. Only after concurrent folds does the first call take O(n) time.
     #[must_use]
     pub fn read(&mut self) -> Option<(ValueView, Option<u64>)> {
-        self.executor.read(None)
-    }
-
-    /// Returns the current value and its expiry time as [`Self::read`] does, but a collection may provide only
-    /// what `projection` selects. Takes O(log n) time per name.
-    #[must_use]
-    pub fn read_projected(&mut self, projection: &Projection) -> Option<(ValueView, Option<u64>)> {
-        self.executor.read(Some(projection))
-    }
-
-    /// Returns the result of [`SortedSet::select`](crate::SortedSet::select) without visiting all members.
-    ///
-    /// Returns `None` if the key is not a sorted set, or if there have been too few calls to justify an index.
-    pub fn select_indexed(
-        &mut self,
-        range: &MemberRange,
-        is_reversed: bool,
-        offset: usize,
-        limit: usize,
-    ) -> Option<Vec<(Bytes, Score)>> {
-        let CommandExecutor { state, origin, now, .. } = &mut self.executor;
-        state.update_index(true, *now);
-        if state.has_expired(origin.timestamp.millis()) || state.kind() != Some(Kind::SortedSet) {
-            return None;
-        }
-        let members = state.indexed_range(range, is_reversed, offset.saturating_add(limit))?;
-        Some(members.into_iter().skip(offset).collect())
+        self.executor.read()
     }
 
     /// Runs one command other than a script.
@@ -170,8 +144,54 @@ impl CrdtWrite {
     pub fn run_all(
         mut self,
         mutation: &Mutation,
-        mut interpret: impl FnMut(&Script, &mut Self) -> Result<Vec<Bytes>, MutationError>,
+        interpret: impl FnMut(&Script, &mut Self) -> Result<Vec<Bytes>, MutationError>,
     ) -> Result<CrdtOutcome, MutationError> {
+        let replies = self.run_commands(mutation, interpret)?;
+        self.finish(mutation, replies)
+    }
+
+    /// Returns the result of [`Self::run_all`], or `None` if `mutation` has scripts or would process more than about
+    /// `max_bytes` of a collection. The caller must then begin the write again, and run it on another thread.
+    #[must_use]
+    pub fn try_run_all(
+        mut self,
+        mutation: &Mutation,
+        max_bytes: usize,
+    ) -> Option<Result<CrdtOutcome, MutationError>> {
+        let is_large = self.executor.state.size() > max_bytes && self.executor.state.stored_entries() > 0;
+        if is_large && self.removes_idle_writers() {
+            return None;
+        }
+        if let WriteOp::Commands(commands) = &mutation.op
+            && self.executor.visits_more_than(commands, max_bytes / BYTES_PER_MEMBER)
+        {
+            return None;
+        }
+        let replies = self.run_commands(mutation, |_, _| Err(())).ok()?;
+        if is_large
+            && self.executor.is_changed
+            && self.executor.state.rewritten_bytes(self.patches) > max_bytes
+        {
+            return None;
+        }
+        Some(self.finish(mutation, replies))
+    }
+
+    /// A writer without elements is the only record that its elements were removed. It is needed until no
+    /// owner can write a version that still has them.
+    fn removes_idle_writers(&self) -> bool {
+        self.has_too_many_writers
+            && (self.freshness == Freshness::Complete { is_unanimous: true } || planted!(CrdtForgetWriters))
+    }
+
+    fn run_commands<E>(
+        &mut self,
+        mutation: &Mutation,
+        mut interpret: impl FnMut(&Script, &mut Self) -> Result<Vec<Bytes>, E>,
+    ) -> Result<Replies, E> {
+        if self.removes_idle_writers() {
+            self.executor.state.remove_idle_writers(|_| true);
+        }
         let commands = match &mutation.op {
             WriteOp::Put(content) => &[Command::set(content.clone(), mutation.expiry)],
             WriteOp::Delete => &[Command::Delete],
@@ -181,14 +201,19 @@ impl CrdtWrite {
         let mut replies = Replies::with_capacity(commands.len());
         for command in commands {
             replies.push(match command {
-                Command::Script(script) => Ok(Reply::Strings(interpret(script, &mut self)?)),
+                Command::Script(script) => Ok(Reply::Strings(interpret(script, self)?)),
                 command => self.run(command),
             });
         }
         if mutation.has_expiry_for_commands() && replies.iter().any(Result::is_ok) {
             let _ = self.run(&Command::expire(mutation.expiry));
         }
-        let Self { executor, context, max_collection_bytes, patches, bases, .. } = self;
+        Ok(replies)
+    }
+
+    /// Encodes the result of the commands.
+    fn finish(self, mutation: &Mutation, replies: Replies) -> Result<CrdtOutcome, MutationError> {
+        let Self { executor, context, max_collection_bytes, patches, .. } = self;
         // A strict key needs no record of deleted elements or counts, and deleting it twice changes nothing.
         let is_strict_delete = self.strict_existed.is_some() && executor.state.kind().is_none();
         if !executor.is_changed || is_strict_delete && self.strict_existed == Some(false) {
@@ -202,10 +227,12 @@ impl CrdtWrite {
             return Ok(CrdtOutcome::WantsCompleteRead);
         }
         let WriteOrigin { actor, timestamp } = executor.origin;
-        let (content, expires_at_ms) =
-            if is_strict_delete { (None, None) } else { executor.into_version(patches) };
-        let bytes = content.as_ref().map_or(0, |content| content.body().len());
-        let limit = if commands.first() != Some(&Command::Delete) || mutation.has_scripts() {
+        let NewState { content, expires_at_ms, kept } =
+            if is_strict_delete { NewState::default() } else { executor.into_version(patches) };
+        let bytes = content.as_ref().map_or(0, live_bytes);
+        let replaces =
+            matches!(&mutation.op, WriteOp::Commands(commands) if commands.first() == Some(&Command::Delete));
+        let limit = if !replaces || mutation.has_scripts() {
             max_collection_bytes
         } else if mutation.has_expiry_for_commands() {
             // A restore, unlike a Redis command, has this form. It must write back a key that merges have grown.
@@ -219,8 +246,7 @@ impl CrdtWrite {
         }
         let write_id = write_id(self.random, false);
         let sibling = Sibling { timestamp, write_id, expires_at_ms, content, origin: None, strict: None };
-        let bases = if sibling.is_patch() { bases.into() } else { Box::default() };
-        Ok(CrdtOutcome::Changed(CrdtVersion { actor, context, bases, sibling }, replies))
+        Ok(CrdtOutcome::Changed(CrdtVersion { actor, context, kept: kept.into(), sibling }, replies))
     }
 }
 
@@ -284,13 +310,6 @@ impl Object {
         crdt.clamp_timestamps(timestamp);
         let has_too_many_writers = crdt.writers().len() >= MAX_WRITERS
             && crdt.writers().iter().all(|writer| writer.actor != origin.actor);
-        // A writer without elements is the only record that its elements were removed. It is needed until no
-        // owner can write a version that still has them.
-        if has_too_many_writers
-            && (freshness == Freshness::Complete { is_unanimous: true } || planted!(CrdtForgetWriters))
-        {
-            crdt.remove_idle_writers(|_| true);
-        }
         // With a slow wall clock, a deadline could precede the elements that it should expire.
         let now = if planted!(CrdtTtlFromClock) { time.now } else { timestamp.millis() };
         let may_take_over = matches!(freshness, Freshness::Complete { .. }) || planted!(CrdtTakeOverEarly);
@@ -309,11 +328,6 @@ impl Object {
             max_string_bytes,
             ..CommandExecutor::new(crdt, origin, now)
         };
-        let bases = self.siblings().iter().filter(|(_, sibling)| patches.is_some() && sibling.is_base());
-        let bases = bases.filter(|(dot, base)| {
-            EncodedState::from_sibling(dot.actor, base).has_writes_from(executor.state.cleared_before())
-        });
-        let bases = bases.map(|(dot, _)| *dot).collect();
         // The new version supersedes exactly the versions merged into it, regardless of the client's context.
         let context = self.context().clone();
         let random = new_version.random;
@@ -325,7 +339,6 @@ impl Object {
             has_too_many_writers,
             max_collection_bytes,
             patches,
-            bases,
             can_grow: false,
             strict_existed: None,
         })
@@ -365,7 +378,6 @@ impl Object {
             has_too_many_writers: false,
             max_collection_bytes,
             patches: None,
-            bases: Vec::new(),
             can_grow: false,
         })
     }
@@ -389,10 +401,10 @@ impl Object {
         match outcome {
             CrdtOutcome::WantsCompleteRead => CommandOutcome::WantsCompleteRead,
             CrdtOutcome::Unchanged(replies) => CommandOutcome::Unchanged(replies),
-            CrdtOutcome::Changed(CrdtVersion { actor, context, bases, sibling }, replies) => {
+            CrdtOutcome::Changed(CrdtVersion { actor, context, kept, sibling }, replies) => {
                 debug_assert_eq!(actor, dot.actor);
                 let (state, delta) = match sibling.is_patch() {
-                    true => (self.apply_patch(&context, dot, sibling, &bases), None),
+                    true => (self.apply_patch(&context, dot, sibling, &kept), None),
                     false => self.apply_version(&context, dot, sibling),
                 };
                 CommandOutcome::Changed(MutationResult { dot, context, state, delta }, replies)
@@ -400,15 +412,15 @@ impl Object {
         }
     }
 
-    /// Returns the state with a patch that supersedes the versions in `read`, except for its `bases`.
+    /// Returns the state with a patch that supersedes the versions in `read`, except for the `kept` ones.
     ///
-    /// The patch cannot be sent by itself, because its context covers the bases.
-    fn apply_patch(&self, read: &Context, dot: Dot, patch: Sibling, bases: &[Dot]) -> Self {
+    /// The patch cannot be sent by itself, because its context covers the kept versions.
+    fn apply_patch(&self, read: &Context, dot: Dot, patch: Sibling, kept: &[Dot]) -> Self {
         let mut state = self.clone();
         state.versions_mut().put(read, dot, patch);
-        for base in bases {
-            // A base is missing if a concurrent write has superseded it while a script ran.
-            let _ = state.restore_base(*base, self);
+        // A layer is missing only if a concurrent write has superseded it while this one ran on another thread.
+        for (layer, sibling) in self.siblings().iter().filter(|(layer, _)| kept.contains(layer)) {
+            state.versions_mut().put(&Context::new(), *layer, sibling.clone());
         }
         state.versions_mut().advance_own_entry(dot);
         state

@@ -17,17 +17,20 @@ use gramme_base::planted;
 use gramme_vclock::Actor;
 
 use crate::crdt::element::{self, Count, Element, ElementValue, Kind, NEVER, Union, WriteOrigin, Writer};
-use crate::crdt::patch::{PatchPolicy, Projection};
-use crate::crdt::state::CrdtState;
+use crate::crdt::layout::entry_name;
+use crate::crdt::patch::PatchPolicy;
+use crate::crdt::state::{CrdtState, NewState};
 use crate::score::ScoreSum;
 use crate::{
-    BitOperation, Collection, Command, CommandError, Content, Expiry, Float, HyperLogLog, MemberRange, Reply,
-    Score, ScoreCondition, SortedSet, ValueView, limits,
+    BitOperation, Command, CommandError, Content, Expiry, Float, HyperLogLog, MemberRange, Reply, Score,
+    ScoreCondition, SortedSet, ValueView, limits,
 };
 
 /// How long a CRDT counter that was read and deleted in one command keeps its per-node counts, in
 /// milliseconds. An isolated node may still increment its own.
 const DRAINED_COUNTER_TTL_MS: u64 = 7 * 86_400_000;
+/// The number of members that a command changes in the time of one search for a random member.
+const CHANGES_PER_SEARCH: usize = 8;
 
 /// Applies the commands of one write to a key's CRDT state.
 #[derive(Clone, Debug)]
@@ -75,7 +78,7 @@ impl CommandExecutor {
     pub(crate) fn run(&mut self, command: &Command) -> Result<Reply, CommandError> {
         // An earlier delete may have left a deadline that applies to concurrent writes.
         let leftover_deadline = self.state.explicit_deadline().unwrap_or(NEVER);
-        self.state.update_index(false, self.now);
+        self.state.prepare_command(self.writer());
         self.state.expire(self.origin.timestamp.millis());
         let kind = self.state.kind();
         if kind.zip(command.kind()).is_some_and(|(has, needs)| has != needs) {
@@ -211,18 +214,16 @@ impl CommandExecutor {
         Ok(reply.unwrap_or(Reply::Number(number.unwrap_or(0))))
     }
 
-    /// Returns the content and expiry time of the version that the commands have produced.
-    pub(crate) fn into_version(self, patches: Option<PatchPolicy>) -> (Option<Content>, Option<u64>) {
+    /// Returns the version that the commands have produced.
+    pub(crate) fn into_version(self, patches: Option<PatchPolicy>) -> NewState {
         let writer = self.writer();
         self.state.into_version(writer, patches)
     }
 
-    /// Returns the current value and its expiry time, or `None` if the key is absent. A collection may have only the
-    /// entries that `projection` selects.
-    pub(crate) fn read(&mut self, projection: Option<&Projection>) -> Option<(ValueView, Option<u64>)> {
+    /// Returns the current value and its expiry time, or `None` if the key is absent.
+    pub(crate) fn read(&mut self) -> Option<(ValueView, Option<u64>)> {
         let writer = self.writer();
         let now = self.origin.timestamp.millis();
-        self.state.update_index(false, self.now);
         // A read must not make the expiry part of the write.
         let mut expired = self.state.has_expired(now).then(|| self.state.clone());
         if let Some(copy) = &mut expired {
@@ -230,13 +231,39 @@ impl CommandExecutor {
         }
         let state = expired.as_mut().unwrap_or(&mut self.state);
         let expires_at = Some(state.deadline()).filter(|deadline| *deadline != NEVER);
-        let value = match state.kind()? {
-            Kind::String => ValueView::String(state.string()?),
-            Kind::Hash => ValueView::Hash(Collection::new(state.encoded(writer, projection))),
-            Kind::Set => ValueView::Set(Collection::new(state.encoded(writer, projection))),
-            Kind::SortedSet => ValueView::SortedSet(SortedSet::new(state.encoded(writer, projection))),
-        };
-        Some((value, expires_at))
+        Some((state.view(Some(writer))?, expires_at))
+    }
+
+    /// Returns `true` if running `commands` may have to visit more than `limit` fields or members.
+    pub(crate) fn visits_more_than(&mut self, commands: &[Command], limit: usize) -> bool {
+        let stored = self.state.stored_entries();
+        let is_large = stored > limit;
+        if is_large && self.state.unmerged_entries() > limit {
+            return true;
+        }
+        let mut visited = 0;
+        let mut has_new_scores = false;
+        for command in commands {
+            has_new_scores |= matches!(command, Command::SetScores { .. } | Command::IncrementScore { .. });
+            visited += match command {
+                Command::SetFields(fields) => fields.len(),
+                Command::SetScores { members, .. } => members.len(),
+                Command::AddMembers(names)
+                | Command::RemoveFields(names)
+                | Command::RemoveMembers(names)
+                | Command::RemoveScores(names) => names.len(),
+                Command::PopScores { count, .. } if is_large => (*count).min(stored as u64) as usize,
+                Command::PopMembers { count, .. } if is_large => {
+                    (*count).min(stored as u64) as usize * CHANGES_PER_SEARCH
+                }
+                Command::RemoveScoreRange(MemberRange::Names { .. }) if is_large && has_new_scores => stored,
+                Command::RemoveScoreRange(range) if is_large => range
+                    .ranks(&self.state.layers(Some(self.writer())), false)
+                    .map_or(stored, |ranks| ranks.len()),
+                _ => 0,
+            };
+        }
+        visited > limit
     }
 
     const fn writer(&self) -> Writer {
@@ -377,29 +404,13 @@ impl CommandExecutor {
 
     /// Removes up to `count` random members.
     fn pop_members(&mut self, count: u64, seed: u64) -> Vec<Bytes> {
-        let count = usize::try_from(count).unwrap_or(usize::MAX);
-        self.state.update_index(true, seed);
-        let members = self.state.indexed_sample(count, seed).unwrap_or_else(|| self.sample(count, seed));
+        let layers = self.state.layers(Some(self.writer()));
+        let sample = layers.sample(i64::try_from(count).unwrap_or(i64::MAX), seed);
+        // A shared buffer would keep the whole set in memory.
+        let members: Vec<_> =
+            sample.iter().map(|member| Bytes::copy_from_slice(entry_name(member.entry))).collect();
         for member in &members {
             self.replace(Kind::Set, member, None);
-        }
-        members
-    }
-
-    /// Returns up to `count` random members. Takes O(n) time if the set of n members has already changed.
-    fn sample(&mut self, count: usize, seed: u64) -> Vec<Bytes> {
-        let Some((ValueView::Set(set), _)) = self.read(None) else { return Vec::new() };
-        let mut random = blake3::Hasher::new().update(&seed.to_le_bytes()).finalize_xof();
-        // A Fisher-Yates shuffle of the indexes that stores only the moved ones.
-        let mut moved = BTreeMap::new();
-        let mut members = Vec::new();
-        for last in (0..set.len()).rev().take(count) {
-            let mut bytes = [0; 8];
-            random.fill(&mut bytes);
-            let chosen = (u64::from_le_bytes(bytes) % (last as u64 + 1)) as usize;
-            let index = moved.insert(chosen, moved.get(&last).copied().unwrap_or(last)).unwrap_or(chosen);
-            // A shared buffer would keep the whole set in memory.
-            members.extend(set.name_at(index).map(|name| Bytes::copy_from_slice(&name)));
         }
         members
     }
@@ -470,15 +481,10 @@ impl CommandExecutor {
         Ok(Some(score))
     }
 
-    /// Removes up to `limit` members of a range by name, and returns them. Takes O(n) time for n members, unless
-    /// the write has built an index.
+    /// Removes up to `limit` members of a range by name, and returns them.
     fn remove_scores(&mut self, range: &MemberRange, is_reversed: bool, limit: usize) -> Vec<(Bytes, Score)> {
-        self.state.update_index(true, self.now);
-        let indexed = self.state.indexed_range(range, is_reversed, limit);
-        let mut members = indexed.unwrap_or_else(|| match self.read(None) {
-            Some((ValueView::SortedSet(set), _)) => set.select(range, is_reversed, 0, limit),
-            _ => Vec::new(),
-        });
+        let mut members =
+            SortedSet(self.state.layers(Some(self.writer()))).select(range, is_reversed, 0, limit);
         for (name, _) in &mut members {
             // A shared buffer would keep the whole set in memory.
             *name = Bytes::copy_from_slice(name);

@@ -5,12 +5,14 @@
 //! and a write copies the entries that it does not change without decoding them.
 //!
 //! ```text
-//! state   = u8 form | u8 kind | in an excerpt: u32 length | u64 cleared timestamp | u64 cleared actor
+//! state   = u8 form | u8 kind | u64 cleared timestamp | u64 cleared actor
 //!           | u32 writers | (u64 actor, u64 node, u64 observed)*
-//!           | element* | entry* | u32 offset of each entry | u32 entries
+//!           | element* | entry* | order | u32 offset of each entry | u32 entries
 //! entry   = bytes name | element+
 //! element = u8 tag | varint writer index | u64 timestamp | with tag bit 7: (u64, u64) anchor | data
 //! bytes   = varint length | u8*
+//! slot    = f64 score | u32 entry index
+//! totals  = u32 members | u32 bytes of their entries and offsets
 //! ```
 //!
 //! | Tag | Element | Data |
@@ -28,8 +30,14 @@
 //! | 10 | extended HyperLogLog | As for a string |
 //!
 //! The kind is that of the entries: 0 if there are none, 1 for a hash, 2 for a set and 3 for a sorted set.
-//! The form is 0 for a whole state, 1 for a patch and 2 for an excerpt (see [`crate::crdt::patch`]). A patch has a
-//! kind even if it has no entries, and each of its entries ends with at least one mark.
+//! A patch or excerpt has a kind even if it has no entries. Each entry of a patch ends with at least one mark.
+//!
+//! | Form | State | Order (see [`crate::crdt::layers`]) |
+//! |---|---|---|
+//! | 0 | whole | |
+//! | 1 | [patch](crate::crdt::patch) | own `slot`s, `slot`s beneath, `u32` number of each, the parent's dot, `totals` |
+//! | 2 | [excerpt](crate::crdt::excerpt) | `u32` rank of each entry, or `u32::MAX` if it is not needed, `totals` |
+//! | 3 | base | `u32` entry indexes in order of score |
 //!
 //! Fixed-width numbers are little-endian, and varints are LEB128. Writers are in order of first use, so that
 //! adding one does not change the indexes in existing entries.
@@ -38,7 +46,7 @@ use std::ops::Range;
 
 use bytes::{Buf, BufMut, Bytes};
 use gramme_base::DecodeError;
-use gramme_vclock::Actor;
+use gramme_vclock::{Actor, Dot};
 use smallvec::SmallVec;
 
 use crate::crdt::element::{self, Count, Element, ElementValue, Kind, NEVER, Union, WriteOrigin, Writer};
@@ -62,6 +70,7 @@ const TAG_HAS_ANCHOR: u8 = 0x80;
 const FORM_WHOLE: u8 = 0;
 const FORM_PATCH: u8 = 1;
 const FORM_EXCERPT: u8 = 2;
+const FORM_BASE: u8 = 3;
 
 const KIND_NONE: u8 = 0;
 const KIND_HASH: u8 = 1;
@@ -70,6 +79,10 @@ const KIND_SORTED_SET: u8 = 3;
 
 const WRITER_BYTES: usize = 24;
 const OFFSET_BYTES: usize = 4;
+const SLOT_BYTES: usize = 12;
+const TOTALS_BYTES: usize = 8;
+const PATCH_TRAILER_BYTES: usize = 24 + TOTALS_BYTES;
+const NO_RANK: u32 = u32::MAX;
 /// The size of the empty header list that precedes the body of a [`Content`].
 const CONTENT_PREFIX_BYTES: usize = 2;
 /// The size of a score element that has no anchor and one of the first 128 writers.
@@ -79,17 +92,69 @@ const PLAIN_SCORE_BYTES: usize = 19;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Form {
     Whole,
-    /// The entries that have changed since the key's whole versions.
-    Patch,
-    /// The entries that a read has requested from a collection that has `length` entries.
-    Excerpt {
-        length: u32,
+    /// A whole state with an order, on which patches can rest.
+    Base,
+    /// The entries that have changed since the version `parent`.
+    Patch {
+        parent: Dot,
+        totals: Totals,
+        own_slots: u32,
     },
+    /// The entries that a read has requested.
+    Excerpt(Totals),
 }
+
+/// The size of the collection that a layer forms with the layers beneath it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Totals {
+    pub(crate) length: u32,
+    /// The size that the entries and their offsets would have in a whole state.
+    pub(crate) bytes: u32,
+}
+
+impl Totals {
+    /// Accounts for a change of one encoded entry, without its marks.
+    pub(crate) fn replace(&mut self, old: Option<&[u8]>, new: Option<&[u8]>) {
+        let bytes = |entry: Option<&[u8]>| entry.map_or(0, |entry| (entry.len() + OFFSET_BYTES) as u32);
+        self.length = self.length.saturating_add(new.is_some().into()).saturating_sub(old.is_some().into());
+        self.bytes = self.bytes.saturating_add(bytes(new)).saturating_sub(bytes(old));
+    }
+
+    fn parse(mut input: &[u8]) -> Option<Self> {
+        let totals = Self { length: input.try_get_u32_le().ok()?, bytes: input.try_get_u32_le().ok()? };
+        // This bounds the memory for a sample of all members.
+        (u64::from(totals.length) <= limits::MAX_STORED_OBJECT_BYTES / OFFSET_BYTES as u64).then_some(totals)
+    }
+
+    fn put(self, out: &mut Vec<u8>) {
+        out.put_u32_le(self.length);
+        out.put_u32_le(self.bytes);
+    }
+}
+
+/// One of the two orders of a layer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Order {
+    /// The entries that are not removals, by their score.
+    Own,
+    /// The entries of a patch whose names exist in its parent's chain, by their score there.
+    Beneath,
+}
+
+/// An item of an [`Order`]. Entries are sorted by name, so the derived order is that of the collection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Slot {
+    pub(crate) score: Score,
+    pub(crate) index: u32,
+}
+
+/// The dot of a state that is not a stored version.
+pub(crate) const NO_DOT: Dot = Dot::new(Actor(0), 0);
 
 /// The CRDT state of one version, with a decoded header and encoded entries.
 #[derive(Clone, Debug)]
 pub(crate) struct EncodedState {
+    pub(crate) dot: Dot,
     pub(crate) form: Form,
     /// All writes that precede this one are deleted.
     pub(crate) cleared_before: WriteOrigin,
@@ -100,31 +165,39 @@ pub(crate) struct EncodedState {
     pub(crate) kind: Option<Kind>,
     /// The encoded state up to the end of the last entry.
     data: Bytes,
+    order: Bytes,
     offsets: Bytes,
 }
 
 impl EncodedState {
     /// Creates a state without entries.
     pub(crate) fn new(cleared_before: WriteOrigin, writers: Vec<Writer>, key_elements: Vec<Element>) -> Self {
-        let data = Bytes::new();
-        let offsets = Bytes::new();
-        Self { form: Form::Whole, cleared_before, writers, key_elements, kind: None, data, offsets }
+        Self {
+            dot: NO_DOT,
+            form: Form::Whole,
+            cleared_before,
+            writers,
+            key_elements,
+            kind: None,
+            data: Bytes::new(),
+            order: Bytes::new(),
+            offsets: Bytes::new(),
+        }
     }
 
     /// Checks that `content` is a well-formed state, and marks it as CRDT state. It must be an excerpt if and only
     /// if `is_excerpt` is set, because an excerpt must never be stored.
     ///
-    /// Takes O(n) time for n entries, and allocates nothing per entry.
+    /// Takes O(n) time for n entries.
     pub(crate) fn validate(content: Content, is_excerpt: bool) -> Result<Content, DecodeError> {
         let body = content.body();
         if let [form, kind, ..] = body[..]
-            && (form > FORM_EXCERPT || kind > KIND_SORTED_SET)
+            && (form > FORM_BASE || kind > KIND_SORTED_SET)
         {
             return Err(DecodeError::UnsupportedVersion(form.max(kind)));
         }
-        let state =
-            Self::parse(&body).filter(|state| matches!(state.form, Form::Excerpt { .. }) == is_excerpt);
-        match state.and_then(|state| state.validate_entries()) {
+        let state = Self::parse(&body).filter(|state| state.is_excerpt() == is_excerpt);
+        match state.and_then(|state| state.validate_entries().and_then(|()| state.validate_order())) {
             Some(()) => Ok(content.marked_as_crdt()),
             None if Self::has_unknown_tag(&body) => Err(DecodeError::NEWER),
             None => Err(DecodeError::Malformed),
@@ -171,19 +244,15 @@ impl EncodedState {
     /// Decodes a state except for its key elements, which are returned in encoded form.
     #[inline]
     fn parse_header(body: &Bytes) -> Option<(Self, &[u8])> {
-        let (rest, entries) = body.split_last_chunk::<4>()?;
-        let offsets_len = (u32::from_le_bytes(*entries) as usize).checked_mul(OFFSET_BYTES)?;
-        let (data, offsets) = rest.split_at(rest.len().checked_sub(offsets_len)?);
-        let mut input = data.get(..offset(offsets, 0).unwrap_or(data.len()))?;
-        let form = input.try_get_u8().ok()?;
-        let kind = input.try_get_u8().ok()?;
-        let form = match form {
-            FORM_WHOLE => Form::Whole,
-            FORM_PATCH => Form::Patch,
-            FORM_EXCERPT => Form::Excerpt { length: input.try_get_u32_le().ok()? },
-            _ => return None,
+        let (mut data, entries) = body.split_last_chunk::<4>()?;
+        let offsets = take_last(&mut data, u32::from_le_bytes(*entries) as usize, OFFSET_BYTES)?;
+        let [form, kind] = *data.first_chunk()?;
+        let (form, order) = match form {
+            FORM_WHOLE => (Form::Whole, &[][..]),
+            _ => parse_order(&mut data, form, offsets.len() / OFFSET_BYTES)?,
         };
-        let kind = match (kind, form == Form::Patch || !offsets.is_empty()) {
+        let mut input = data.get(2..offset(offsets, 0).unwrap_or(data.len()))?;
+        let kind = match (kind, form != Form::Whole || !offsets.is_empty()) {
             (KIND_NONE, false) => None,
             (KIND_HASH, true) => Some(Kind::Hash),
             (KIND_SET, true) => Some(Kind::Set),
@@ -200,12 +269,14 @@ impl EncodedState {
         let data = body.slice_ref(data);
         let offsets = body.slice_ref(offsets);
         let state = Self {
+            dot: NO_DOT,
             form,
             cleared_before,
             writers: writers.collect(),
             key_elements: Vec::new(),
             kind,
             data,
+            order: body.slice_ref(order),
             offsets,
         };
         Some((state, input))
@@ -229,6 +300,34 @@ impl EncodedState {
             (has_mark == self.is_patch()).then_some(())?;
         }
         Some(())
+    }
+
+    /// Checks that both orders are sorted, and that the first has exactly the entries that are not removals.
+    fn validate_order(&self) -> Option<()> {
+        if matches!(self.form, Form::Whole | Form::Excerpt(_)) {
+            return Some(());
+        }
+        // Reading the entries in sequence is much faster than in order of score.
+        let scores: Vec<Option<Score>> = self.scores().collect();
+        (scores.iter().flatten().count() == self.slots(Order::Own).len()).then_some(())?;
+        for order in [Order::Own, Order::Beneath] {
+            let mut previous = None;
+            for at in self.slots(order) {
+                let slot = self.slot_with(at, |index| *scores.get(index)?)?;
+                let score = *scores.get(slot.index as usize)?;
+                let is_sorted = previous.replace(slot) < Some(slot);
+                (is_sorted && (order == Order::Beneath || score == Some(slot.score))).then_some(())?;
+            }
+        }
+        Some(())
+    }
+
+    /// Returns the score of each entry, or `None` for a removal.
+    fn scores(&self) -> impl Iterator<Item = Option<Score>> {
+        (0..self.len()).map(|index| {
+            let entry = self.entry(index)?;
+            Some(self.score(if self.is_patch() { without_marks(entry)? } else { entry }))
+        })
     }
 
     /// Returns `true` if an element's writers exist, and it may appear in a value of type `kind`.
@@ -281,18 +380,94 @@ impl EncodedState {
         self.offsets.len() / OFFSET_BYTES
     }
 
-    /// Returns the number of fields or members of the collection, including those that an excerpt omits.
-    pub(crate) const fn collection_len(&self) -> usize {
-        if let Form::Excerpt { length } = self.form { length as usize } else { self.len() }
+    pub(crate) fn totals(&self) -> Totals {
+        match self.form {
+            Form::Patch { totals, .. } | Form::Excerpt(totals) => totals,
+            Form::Whole | Form::Base => {
+                Totals { length: self.len() as u32, bytes: (self.entry_bytes() - self.order.len()) as u32 }
+            }
+        }
     }
 
     pub(crate) const fn is_patch(&self) -> bool {
-        matches!(self.form, Form::Patch)
+        matches!(self.form, Form::Patch { .. })
     }
 
-    /// Returns the encoded size of the header and the entries in bytes.
+    pub(crate) const fn is_excerpt(&self) -> bool {
+        matches!(self.form, Form::Excerpt(_))
+    }
+
+    /// Returns `true` if this is a patch whose parent is `other`. The writer indexes of `other` are then valid here.
+    pub(crate) fn rests_on(&self, other: &Self) -> bool {
+        matches!(self.form, Form::Patch { parent, .. } if parent == other.dot)
+            && other.writers.len() <= self.writers.len()
+            && other.writers.iter().zip(&self.writers).all(|(theirs, ours)| theirs.actor == ours.actor)
+    }
+
+    /// Returns the approximate encoded size in bytes.
     pub(crate) const fn size(&self) -> usize {
-        self.data.len() + self.offsets.len()
+        self.data.len() + self.order.len() + self.offsets.len()
+    }
+
+    fn header_bytes(&self) -> usize {
+        offset(&self.offsets, 0).unwrap_or(self.data.len())
+    }
+
+    /// Returns the size of the entries, with their order and offsets, in bytes.
+    pub(crate) fn entry_bytes(&self) -> usize {
+        self.size() - self.header_bytes()
+    }
+
+    /// Returns the size that this layer and those beneath it would have as one whole state, in bytes.
+    pub(crate) fn live_bytes(&self) -> usize {
+        self.header_bytes() + self.totals().bytes as usize + OFFSET_BYTES
+    }
+
+    /// Returns the numbers of the slots of one order.
+    pub(crate) const fn slots(&self, order: Order) -> Range<usize> {
+        match (self.form, order) {
+            (Form::Base, Order::Own) => 0..self.len(),
+            (Form::Patch { own_slots, .. }, Order::Own) => 0..own_slots as usize,
+            (Form::Patch { own_slots, .. }, Order::Beneath) => {
+                own_slots as usize..self.order.len() / SLOT_BYTES
+            }
+            _ => 0..0,
+        }
+    }
+
+    #[inline]
+    pub(crate) fn slot(&self, at: usize) -> Option<Slot> {
+        self.slot_with(at, |index| Some(self.score(self.entry(index)?)))
+    }
+
+    /// Returns a slot. A base saves space by not repeating its scores, which `score_of` supplies for an entry index.
+    #[inline]
+    fn slot_with(&self, at: usize, score_of: impl FnOnce(usize) -> Option<Score>) -> Option<Slot> {
+        if self.is_patch() {
+            let mut input = self.order.get(at * SLOT_BYTES..)?;
+            return Some(Slot { score: Score::new(get_f64(&mut input)?)?, index: offset(input, 0)? as u32 });
+        }
+        let index = offset(&self.order, at)?;
+        Some(Slot { score: score_of(index)?, index: index as u32 })
+    }
+
+    /// Returns the score that each entry's name has beneath this patch.
+    pub(crate) fn scores_beneath(&self) -> Vec<Option<Score>> {
+        let mut scores = vec![None; self.len()];
+        for slot in self.slots(Order::Beneath).filter_map(|at| self.slot(at)) {
+            scores[slot.index as usize] = Some(slot.score);
+        }
+        scores
+    }
+
+    /// Returns the rank of an entry of this excerpt in the whole collection, if the read needs it.
+    pub(crate) fn excerpt_rank(&self, index: usize) -> Option<usize> {
+        offset(&self.order, index).filter(|rank| *rank != NO_RANK as usize)
+    }
+
+    /// Returns the names of the entries in ascending order.
+    pub(crate) fn names(&self) -> impl Iterator<Item = &[u8]> {
+        (0..self.len()).filter_map(|index| self.entry(index)).map(entry_name)
     }
 
     /// Returns the encoded entry at `index`.
@@ -325,12 +500,15 @@ impl EncodedState {
         raw_elements(entry).filter_map(|raw| self.resolve(&raw)).collect()
     }
 
-    /// Returns the score in one of this state's entries, which must be those of a sorted set.
+    /// Returns the score in one of this state's entries. In a hash or set, that is the [`name_score`].
     #[inline]
     pub(crate) fn score(&self, entry: &[u8]) -> Score {
         let mut input = entry;
-        get_bytes(&mut input);
-        // Range queries call this for every member, and most members have one element.
+        let name = get_bytes(&mut input).unwrap_or_default();
+        if self.kind != Some(Kind::SortedSet) {
+            return name_score(name);
+        }
+        // Loads call this for every member, and most members have one element.
         if let Ok(&[TAG_SCORE, .., a, b, c, d, e, f, g, h]) = <&[u8; PLAIN_SCORE_BYTES]>::try_from(input)
             && let Some(score) = Score::new(f64::from_le_bytes([a, b, c, d, e, f, g, h]))
         {
@@ -363,11 +541,96 @@ impl EncodedState {
     pub(crate) fn clear_entries(&mut self) {
         self.kind = None;
         self.data = Bytes::new();
+        self.order = Bytes::new();
         self.offsets = Bytes::new();
     }
 }
 
+/// A position in the entries of a version.
+#[derive(Clone, Copy)]
+pub(crate) struct Cursor<'a> {
+    pub(crate) version: &'a EncodedState,
+    pub(crate) index: usize,
+    /// The entry at `index`, or `None` at the end.
+    pub(crate) entry: Option<&'a [u8]>,
+}
+
+impl<'a> Cursor<'a> {
+    pub(crate) fn new(version: &'a EncodedState, index: usize) -> Self {
+        Self { version, index, entry: version.entry(index) }
+    }
+
+    pub(crate) fn name(&self) -> Option<&'a [u8]> {
+        self.entry.map(entry_name)
+    }
+
+    pub(crate) fn advance(&mut self, count: usize) {
+        *self = Self::new(self.version, self.index + count);
+    }
+}
+
+/// Removes the order from the end of `data`, which is a state of `entries` entries without its offsets.
+fn parse_order<'a>(data: &mut &'a [u8], form: u8, entries: usize) -> Option<(Form, &'a [u8])> {
+    match form {
+        FORM_BASE if entries > 0 => Some((Form::Base, take_last(data, entries, OFFSET_BYTES)?)),
+        FORM_EXCERPT => {
+            let totals = Totals::parse(take_last(data, 1, TOTALS_BYTES)?)?;
+            Some((Form::Excerpt(totals), take_last(data, entries, OFFSET_BYTES)?))
+        }
+        FORM_PATCH => {
+            let mut trailer = take_last(data, 1, PATCH_TRAILER_BYTES)?;
+            let own_slots = trailer.get_u32_le();
+            let slots = own_slots.checked_add(trailer.get_u32_le())?;
+            let parent = Dot::new(Actor(trailer.get_u64_le()), trailer.get_u64_le());
+            let form = Form::Patch { parent, totals: Totals::parse(trailer)?, own_slots };
+            Some((form, take_last(data, slots as usize, SLOT_BYTES)?))
+        }
+        _ => None,
+    }
+}
+
+#[inline]
+fn take_last<'a>(data: &mut &'a [u8], count: usize, item_bytes: usize) -> Option<&'a [u8]> {
+    data.split_off(data.len().checked_sub(count.checked_mul(item_bytes)?)?..)
+}
+
+/// Returns the score by which a hash field or set member is ordered: a hash of its name, as an integer below 2⁵².
+#[inline]
+pub(crate) fn name_score(name: &[u8]) -> Score {
+    Score::new((xxhash_rust::xxh3::xxh3_64(name) >> 12) as f64).unwrap_or_default()
+}
+
+/// Turns a whole state into a base if it is a collection of at least `min_bytes`. Takes O(n log n) time for n entries.
+pub(crate) fn ordered_from(whole: Content, min_bytes: usize) -> Content {
+    let is_large = whole.as_body().len() >= min_bytes && is_collection(&whole);
+    let Some(state) = is_large.then(|| EncodedState::from_content(&whole)).flatten() else { return whole };
+    debug_assert_eq!(state.form, Form::Whole);
+    let mut slots: Vec<_> =
+        state.scores().flatten().zip(0..).map(|(score, index)| Slot { score, index }).collect();
+    slots.sort_unstable();
+    let (entries, offsets) = whole.as_bytes().split_at(CONTENT_PREFIX_BYTES + state.data.len());
+    let mut out = Vec::with_capacity(whole.as_bytes().len() + slots.len() * OFFSET_BYTES);
+    out.extend_from_slice(entries);
+    out.extend(slots.iter().flat_map(|slot| slot.index.to_le_bytes()));
+    out.extend_from_slice(offsets);
+    into_content(out, FORM_BASE)
+}
+
+fn into_content(mut encoded: Vec<u8>, form: u8) -> Content {
+    encoded[CONTENT_PREFIX_BYTES] = form;
+    let content = Content::from_bytes(encoded.into()).unwrap_or_else(|_| unreachable!("it has no headers"));
+    content.marked_as_crdt()
+}
+
+/// Returns the size to which the limit applies: that of a plain value, or the [`EncodedState::live_bytes`].
+pub(crate) fn live_bytes(content: &Content) -> usize {
+    let is_layer = content.is_crdt() && content.as_body().first() != Some(&FORM_WHOLE);
+    let layer = is_layer.then(|| EncodedState::from_content(content)).flatten();
+    layer.map_or(content.as_body().len(), |layer| layer.live_bytes())
+}
+
 /// Returns the name of an encoded entry.
+#[inline]
 pub(crate) fn entry_name(mut entry: &[u8]) -> &[u8] {
     get_bytes(&mut entry).unwrap_or_default()
 }
@@ -475,7 +738,6 @@ impl<'a> RawElement<'a> {
 
 /// A builder of an encoded CRDT state, to which entries must be added in ascending order of name.
 pub(crate) struct Encoder<'a> {
-    form: Form,
     writers: &'a [Writer],
     out: Vec<u8>,
     offsets: Vec<u8>,
@@ -485,7 +747,6 @@ impl<'a> Encoder<'a> {
     /// Starts a state of about `capacity` bytes. `writers` must include every actor that an element refers
     /// to.
     pub(crate) fn new(
-        form: Form,
         cleared_before: WriteOrigin,
         writers: &'a [Writer],
         key_elements: &[Element],
@@ -494,9 +755,6 @@ impl<'a> Encoder<'a> {
         let mut out = Vec::with_capacity(capacity);
         // `finish` fills in the form and the kind.
         out.put_bytes(0, CONTENT_PREFIX_BYTES + 2);
-        if let Form::Excerpt { length } = form {
-            out.put_u32_le(length);
-        }
         put_origin(&mut out, cleared_before);
         out.put_u32_le(writers.len() as u32);
         for writer in writers {
@@ -504,7 +762,7 @@ impl<'a> Encoder<'a> {
                 out.put_u64_le(part);
             }
         }
-        let mut encoder = Self { form, writers, out, offsets: Vec::new() };
+        let mut encoder = Self { writers, out, offsets: Vec::new() };
         for element in key_elements {
             encoder.put_element(element);
         }
@@ -530,19 +788,15 @@ impl<'a> Encoder<'a> {
         self.out.extend_from_slice(&state.data[start..end]);
     }
 
-    /// Returns the size of the entries so far, in bytes.
-    pub(crate) fn entry_bytes(&self) -> usize {
-        offset(&self.offsets, 0)
-            .map_or(0, |first| self.out.len() - CONTENT_PREFIX_BYTES - first + self.offsets.len())
-    }
-
-    /// Appends an entry, which must have at least one element.
-    pub(crate) fn put_entry(&mut self, name: &[u8], elements: &[Element]) {
+    /// Appends an entry, which must have at least one element, and returns its encoding.
+    pub(crate) fn put_entry(&mut self, name: &[u8], elements: &[Element]) -> &[u8] {
         self.start_entry();
+        let start = self.out.len();
         put_bytes(&mut self.out, name);
         for element in elements {
             self.put_element(element);
         }
+        &self.out[start..]
     }
 
     fn start_entry(&mut self) {
@@ -605,16 +859,50 @@ impl<'a> Encoder<'a> {
         }
     }
 
-    /// Completes a state whose entries, if it has any, are of type `kind`.
+    /// Completes a whole state whose entries, if it has any, are of type `kind`.
     pub(crate) fn finish(self, kind: Kind) -> Content {
-        let Self { form, mut out, offsets, .. } = self;
-        out[CONTENT_PREFIX_BYTES] = match form {
-            Form::Whole => FORM_WHOLE,
-            Form::Patch => FORM_PATCH,
-            Form::Excerpt { .. } => FORM_EXCERPT,
-        };
+        let kind = if self.offsets.is_empty() { Kind::String } else { kind };
+        into_content(self.end(kind), FORM_WHOLE)
+    }
+
+    /// Completes a patch. The slots of its two orders need not be sorted.
+    pub(crate) fn finish_patch(
+        mut self,
+        kind: Kind,
+        parent: Dot,
+        totals: Totals,
+        mut own: Vec<Slot>,
+        mut beneath: Vec<Slot>,
+    ) -> Content {
+        own.sort_unstable();
+        beneath.sort_unstable();
+        for slot in own.iter().chain(&beneath) {
+            self.out.put_f64_le(slot.score.get());
+            self.out.put_u32_le(slot.index);
+        }
+        self.out.put_u32_le(own.len() as u32);
+        self.out.put_u32_le(beneath.len() as u32);
+        self.out.put_u64_le(parent.actor.0);
+        self.out.put_u64_le(parent.counter);
+        totals.put(&mut self.out);
+        let mut encoded = self.end(kind);
+        // The cache counts only the length of a layer.
+        encoded.shrink_to_fit();
+        into_content(encoded, FORM_PATCH)
+    }
+
+    /// Completes an excerpt, given the rank of each entry.
+    pub(crate) fn finish_excerpt(mut self, kind: Kind, totals: Totals, ranks: &[Option<usize>]) -> Content {
+        for rank in ranks {
+            self.out.put_u32_le(rank.map_or(NO_RANK, |rank| rank as u32));
+        }
+        totals.put(&mut self.out);
+        into_content(self.end(kind), FORM_EXCERPT)
+    }
+
+    fn end(self, kind: Kind) -> Vec<u8> {
+        let Self { mut out, offsets, .. } = self;
         out[CONTENT_PREFIX_BYTES + 1] = match kind {
-            _ if offsets.is_empty() && form != Form::Patch => KIND_NONE,
             Kind::String => KIND_NONE,
             Kind::Hash => KIND_HASH,
             Kind::Set => KIND_SET,
@@ -622,8 +910,7 @@ impl<'a> Encoder<'a> {
         };
         out.extend_from_slice(&offsets);
         out.put_u32_le((offsets.len() / OFFSET_BYTES) as u32);
-        let content = Content::from_bytes(out.into()).unwrap_or_else(|_| unreachable!("it has no headers"));
-        content.marked_as_crdt()
+        out
     }
 }
 
@@ -697,7 +984,7 @@ mod tests {
     const WRITERS: [Writer; 1] = [Writer { actor: ORIGIN.actor, node: 1, observed: ORIGIN.timestamp }];
 
     fn encode(kind: Kind, names: &[&str], value: &ElementValue) -> Vec<u8> {
-        let mut encoder = Encoder::new(Form::Whole, ORIGIN, &WRITERS, &[], 0);
+        let mut encoder = Encoder::new(ORIGIN, &WRITERS, &[], 0);
         for name in names {
             encoder.put_entry(name.as_bytes(), &[Element::new(ORIGIN, value.clone())]);
         }
@@ -717,11 +1004,25 @@ mod tests {
     }
 
     #[test]
+    fn order_must_be_sorted_and_complete() {
+        let whole =
+            Content::from_body(&encode(Kind::Set, &["a", "b"], &ElementValue::Member)).marked_as_crdt();
+        let mut body = ordered_from(whole, 0).as_body().to_vec();
+        let order = body.len() - 5 * OFFSET_BYTES;
+        let first = body[order];
+        for indexes in [[0, 1], [1, 0], [0, 0], [1, 1], [first, 2]] {
+            [body[order], body[order + OFFSET_BYTES]] = indexes;
+            assert_eq!(is_valid(&body), indexes == [first, 1 - first], "{indexes:?}");
+        }
+    }
+
+    #[test]
     fn wrong_forms_kinds_and_tags_are_rejected() {
         let body = encode(Kind::Set, &["a"], &ElementValue::Member);
         let tag = 22 + WRITER_BYTES + 2;
         assert_eq!(body[tag], TAG_MEMBER);
-        for (at, reserved) in [(0, FORM_PATCH), (0, FORM_EXCERPT), (0, 3), (1, 4), (tag, TAG_MARK), (tag, 9)]
+        for (at, reserved) in
+            [(0, FORM_PATCH), (0, FORM_EXCERPT), (0, FORM_BASE), (0, 4), (1, 4), (tag, TAG_MARK), (tag, 9)]
         {
             let mut body = body.clone();
             body[at] = reserved;
@@ -732,7 +1033,7 @@ mod tests {
     #[test]
     fn unknown_tags_are_newer_and_misplaced_tags_are_malformed() {
         let key_elements = [Element::new(ORIGIN, ElementValue::CounterReset(NEVER))];
-        let string = Encoder::new(Form::Whole, ORIGIN, &WRITERS, &key_elements, 0).finish(Kind::String);
+        let string = Encoder::new(ORIGIN, &WRITERS, &key_elements, 0).finish(Kind::String);
         let set = encode(Kind::Set, &["a"], &ElementValue::Member);
         for (mut body, at) in [(string.as_body().to_vec(), 22 + WRITER_BYTES), (set, 22 + WRITER_BYTES + 2)] {
             assert!(is_valid(&body));

@@ -1,112 +1,60 @@
-//! Patches and excerpts, which keep the writes and reads of a large collection small (`docs/crdts.md`).
+//! Patches, which keep the writes of a large collection small (`docs/crdts.md`).
 //!
-//! # Patches
+//! # Problem
 //!
-//! If every write created a whole version, changing one of 10,000 fields would send all of them to each replica.
-//! A write to a large collection therefore creates a *patch*, and keeps the whole versions, its *bases*, as
-//! siblings. The patch has the key's own elements, all writers, and the entries that have changed since the
-//! bases. It supersedes earlier patches. Once it would grow too large, a write *folds* it into a new whole version.
+//! If every write created a whole version, changing one of 10,000 fields would send and store all of them. A delta against
+//! the previous version would be small, but needs causal delivery.
+//!
+//! # Design
+//!
+//! A write to a large collection creates a *patch*, and keeps a whole version, the *base*, and earlier patches as siblings.
+//! These are the collection's *layers*. A patch has the key's own elements, all writers, and the changed entries. It
+//! *absorbs* the top layers that are not much larger than itself, so the sizes fall geometrically, there are O(log n)
+//! layers, and an entry is rewritten O(log n) times. Absorbing the base is a *fold*.
+//!
+//! A patch names the top layer that it has kept as its *parent*. The *chain* is the largest sequence of versions that
+//! parents link to a base, and [reads](crate::crdt::layers) need not merge it. Other patches come from concurrent writers,
+//! and are *loose*.
 //!
 //! A patch equals the whole version that the write would otherwise have created, except that it takes no part in
-//! merging the entries that it lacks. Those are merged from the bases, or from the versions that have superseded
-//! them, and so a patch remains valid beside a concurrent fold. Each entry of a patch has a *mark*, which is an
+//! merging the entries that it lacks. Those are merged from the other layers, or from the versions that have
+//! superseded them, and so a patch remains valid beside a concurrent fold. Each entry of a patch has a *mark*, which is an
 //! element like any other. It keeps a removed entry in the patch until a base has observed the removal.
 //!
 //! There is one difference. A whole version also discards the counts that a concurrent assignment hides in entries
 //! that the write does not change. With several bases, a patch leaves that to the next fold.
-//!
-//! A delta against the previous version would be smaller, but each of two concurrent writers would supersede the
-//! version to which the other's delta refers.
-//!
-//! # Excerpts
-//!
-//! A read of a few entries needs neither the merged encoding nor, on another node, the bases. It instead uses an
-//! *excerpt*, which is the merged state with only those entries.
-
-use bytes::Bytes;
-use gramme_base::{Codec, DecodeError, structs};
-use gramme_vclock::Dot;
 
 use crate::crdt::layout::{EncodedState, is_patch};
-use crate::{Content, Object, Sibling};
+use crate::{Object, Sibling, limits};
 
-/// The factor in the size limit of a patch. With entries of about 70 bytes, including their marks, it minimizes
-/// the sum of the patches and the fold that ends them.
-const FOLD_FACTOR: usize = 12;
-/// The number of overridden bytes that a base may always keep.
-const MIN_RELEASED_BYTES: usize = 4 << 10;
-/// The size below which a collection without a patch is read whole, in bytes.
-const MIN_EXCERPTED_BYTES: usize = 4 << 10;
-
-/// The conditions under which a write may create a patch instead of a whole version.
+/// The conditions under which a write creates a patch instead of a whole version, and absorbs earlier layers.
 #[derive(Clone, Copy, Debug)]
 pub struct PatchPolicy {
-    /// The size that a base must have, in bytes.
+    /// The size that a base must have, in bytes. A top layer of a quarter of this size is always absorbed.
     pub min_base_bytes: usize,
-    /// The size that the bases and the patch may have together, in bytes.
+    /// The size up to which a top layer is absorbed, as a percentage of what the write holds so far.
+    pub absorb_percent: usize,
+    /// The size that all layers may have together, in bytes.
     pub max_total_bytes: usize,
-    /// The coordinator's position in the order in which the key's owners coordinate it, starting at 1.
+    /// Whether the write absorbs all loose patches, and folds concurrent bases. Other writes absorb only half as much.
     ///
-    /// Later owners fold less often. If all folded at the same size, each would send a whole version, and the
-    /// resulting concurrent bases would need another fold.
-    pub position: usize,
+    /// If all concurrent writers did this, each would keep resending the entries of the others. It is safe if they do.
+    pub leads: bool,
 }
 
 impl PatchPolicy {
-    /// Returns the maximum size of a patch's entries in bytes, given the sizes of the bases, or `None` if the write
-    /// must fold.
-    pub(crate) fn max_patch_bytes(
-        self,
-        bases: impl ExactSizeIterator<Item = usize> + Clone,
-    ) -> Option<usize> {
-        let largest = bases.clone().max().filter(|largest| *largest >= self.min_base_bytes)?;
-        if self.position == 1 && bases.len() > 1 {
-            return None;
-        }
-        Some(
-            (self.position * FOLD_FACTOR * largest.isqrt())
-                .min(self.max_total_bytes.checked_sub(bases.sum())?),
-        )
-    }
-}
+    /// The policy of a single writer with the default limits.
+    pub const DEFAULT: Self = Self {
+        min_base_bytes: 4 << 10,
+        absorb_percent: 400,
+        max_total_bytes: limits::max_layer_bytes(limits::MAX_COLLECTION_BYTES),
+        leads: true,
+    };
 
-/// Returns `true` if a patch overrides so many of the bytes of a base that a write must fold to release them.
-pub(crate) fn is_too_obsolete(base_bytes: usize, overridden_bytes: usize) -> bool {
-    overridden_bytes > (base_bytes / 4).max(MIN_RELEASED_BYTES)
-}
-
-/// The part of a hash, set or sorted set that a read needs.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Projection {
-    /// The names of the fields or members.
-    pub names: Vec<Bytes>,
-    /// Whether the read needs the number of fields or members.
-    pub needs_length: bool,
-}
-
-structs! { Projection { names: Vec<Bytes>, needs_length: bool; } }
-
-/// The merged state of a collection, with only the entries that a [`Projection`] selects.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Excerpt(pub(crate) Content);
-
-impl Excerpt {
-    /// Returns the encoded size in bytes.
-    #[must_use]
-    pub const fn size(&self) -> usize {
-        self.0.as_bytes().len()
-    }
-}
-
-impl Codec for Excerpt {
-    const MIN_SIZE: usize = Content::MIN_SIZE;
-
-    fn encode_to(&self, out: &mut Vec<u8>) {
-        self.0.encode_to(out);
-    }
-
-    fn decode_from(input: &mut Bytes) -> Result<Self, DecodeError> {
-        EncodedState::validate(Content::decode_from(input)?, true).map(Self)
+    /// Returns `true` if a write that holds `bytes` of entries absorbs `layer`.
+    pub(crate) fn absorbs(self, bytes: usize, layer: &EncodedState) -> bool {
+        let percent = if self.leads { self.absorb_percent } else { self.absorb_percent / 2 };
+        layer.entry_bytes() <= (self.min_base_bytes / 4).max(bytes.saturating_mul(percent) / 100)
     }
 }
 
@@ -137,39 +85,5 @@ impl Object {
     #[must_use]
     pub fn has_only_patches(&self) -> bool {
         self.has_patch() && self.versions().values().all(Sibling::is_patch)
-    }
-
-    /// Encodes the object without the bases of its patches, or returns `None` if it has no patch.
-    ///
-    /// Only [`IncomingObject::decode`](crate::IncomingObject::decode) accepts the result.
-    #[must_use]
-    pub fn encode_without_bases(&self) -> Option<Vec<u8>> {
-        self.has_patch().then(|| {
-            let bases = self.siblings().iter().filter(|(_, sibling)| sibling.is_base());
-            let withheld: Vec<Dot> = bases.map(|(dot, _)| *dot).collect();
-            self.filter_versions(|dot| !withheld.contains(dot)).encode_withholding(&withheld)
-        })
-    }
-
-    /// Copies the version `dot` from `source`. Returns `false` unless `source` has that version as a base.
-    #[must_use]
-    pub(crate) fn restore_base(&mut self, dot: Dot, source: &Self) -> bool {
-        let Some(base) = source.sibling(dot).filter(|sibling| sibling.is_base()) else { return false };
-        self.versions_mut().put(&gramme_vclock::Context::new(), dot, base.clone());
-        true
-    }
-
-    /// Returns the part of a collection that `projection` selects. The result does not depend on the time.
-    ///
-    /// Returns `None` if the key is not a collection, is cheap to read whole, or has concurrent versions whose
-    /// merge affects all entries. Takes O(log n) time per name for n entries, and for the length also per entry of
-    /// a patch.
-    #[must_use]
-    pub fn excerpt(&self, projection: &Projection) -> Option<Excerpt> {
-        if self.collection_bytes() < MIN_EXCERPTED_BYTES && !self.has_patch() {
-            return None;
-        }
-        let state = self.merged_crdt().filter(crate::crdt::state::CrdtState::is_uniform_collection)?;
-        state.encode_excerpt(projection).map(Excerpt)
     }
 }

@@ -4,16 +4,20 @@
 //! expire or get collected individually, only the key as a whole.
 
 use gramme_base::planted;
-use gramme_vclock::{Context, VersionSet};
+use gramme_vclock::{Context, Dot, VersionSet};
 
 use crate::crdt::element::{Kind, NEVER};
-use crate::crdt::layout::{EncodedState, is_collection};
+use crate::crdt::layout::{EncodedState, is_collection, live_bytes};
 use crate::crdt::state::CrdtState;
-use crate::{Content, Key, Object, Sibling, Timestamp, VisibleObject};
+use crate::{Content, Key, Object, Sibling, VisibleObject};
 
 /// How long an expired string's bytes are retained if its key cannot be garbage-collected yet, in
 /// milliseconds.
 const EXPIRED_VALUE_RETENTION_MS: u64 = 3_600_000;
+/// The time after its last write for which a writer counts as active, in milliseconds.
+const MAX_SILENCE_MS: u64 = 1_000;
+/// The rate at which the layers of an active writer are expected to arrive.
+const SLOW_LINK_BYTES_PER_MS: u64 = 250;
 
 impl Object {
     /// Returns the merged CRDT state of all versions, or `None` if there are no versions.
@@ -23,7 +27,7 @@ impl Object {
     }
 
     fn crdt_versions(&self) -> impl Iterator<Item = EncodedState> {
-        self.siblings().iter().map(|(dot, sibling)| EncodedState::from_sibling(dot.actor, sibling))
+        self.siblings().iter().map(|(dot, sibling)| EncodedState::from_sibling(*dot, sibling))
     }
 
     /// Returns `true` if the object has no version, or a single plain (non-CRDT) value or tombstone.
@@ -34,16 +38,47 @@ impl Object {
         }
     }
 
-    /// Returns the size in bytes of the largest version that holds a hash, set or sorted set, or 0 if there is
-    /// none.
+    /// Returns the size in bytes to which the limit on a hash, set or sorted set applies, or 0 for other values.
+    ///
+    /// This excludes replaced entries. Of concurrent versions, the largest counts. The time does not depend on the size.
     #[must_use]
     pub fn collection_bytes(&self) -> usize {
-        let contents = self.siblings().iter().filter_map(|(_, sibling)| sibling.content.as_ref());
-        contents
-            .filter(|content| is_collection(content))
-            .map(|content| content.as_body().len())
-            .max()
-            .unwrap_or(0)
+        if let [(_, only)] = self.siblings() {
+            return only.content.as_ref().filter(|content| is_collection(content)).map_or(0, live_bytes);
+        }
+        self.max_of_top_layers(EncodedState::live_bytes).unwrap_or(0)
+    }
+
+    /// Returns the number of members of a collection, in the way of [`Self::collection_bytes`], or `None` for other values.
+    #[must_use]
+    pub fn collection_len(&self) -> Option<usize> {
+        self.max_of_top_layers(|layer| layer.totals().length as usize)
+    }
+
+    fn max_of_top_layers(&self, measure: fn(&EncodedState) -> usize) -> Option<usize> {
+        let is_layer = |(_, sibling): &&(Dot, Sibling)| sibling.content.as_ref().is_some_and(is_collection);
+        let layers = self.siblings().iter().filter(is_layer);
+        let layers: Vec<_> = layers.map(|(dot, sibling)| EncodedState::from_sibling(*dot, sibling)).collect();
+        let tops = layers.iter().filter(|layer| !layers.iter().any(|other| other.rests_on(layer)));
+        tops.map(measure).max()
+    }
+
+    /// Returns the IDs of the nodes that may still be writing a CRDT key at `now_ms` (Unix milliseconds).
+    ///
+    /// A writer's later patches wait until its large layers have arrived, so it stays active for longer if there are any.
+    #[must_use]
+    pub fn active_writers(&self, now_ms: u64) -> Vec<u64> {
+        let Some(state) = self.merged_crdt() else { return Vec::new() };
+        let silence_ms = MAX_SILENCE_MS + state.concurrent_bytes() as u64 / SLOW_LINK_BYTES_PER_MS;
+        let active = state.writers().iter().filter(|writer| writer.observed.millis() + silence_ms > now_ms);
+        active.map(|writer| writer.node).collect()
+    }
+
+    /// Returns `true` unless the layers of a collection give another size or other ranks than a full merge. Takes
+    /// O(n log² n) time, and is meant for tests.
+    #[must_use]
+    pub fn has_consistent_order(&self) -> bool {
+        !self.has_patch() || self.merged_crdt().is_none_or(|mut state| state.has_consistent_order())
     }
 
     /// Returns the size of the data that clients have stored in the key, without CRDT metadata. Takes O(n) time.
@@ -61,42 +96,28 @@ impl Object {
 
     /// Returns a CRDT key as a reader sees it, merged into one value, or `None` if that value expires between
     /// `earliest` and `latest`.
-    ///
-    /// Returns `None` if the value expires within that interval. The other versions become placeholder
-    /// tombstones that delete nothing, because ETags and preconditions need their dots.
-    pub(crate) fn crdt_value_at(mut self, earliest: u64, latest: u64) -> Option<VisibleObject> {
+    pub(crate) fn crdt_value_at(self, earliest: u64, latest: u64) -> Option<VisibleObject> {
         let Some(mut state) = self.merged_crdt() else { return Some(VisibleObject::new(self)) };
         state.expire(if planted!(ReturnExpired) { 0 } else { earliest });
         let kind = state.kind();
         if kind.is_some() && earliest < latest && state.has_expired(latest) {
             return None;
         }
-        let content = kind.and_then(|kind| match (kind, self.siblings()) {
-            (Kind::String, _) => state.string(),
-            (_, [(_, only)]) if state.has_entries_of_one_version() => only.content.clone(),
-            _ => Some(state.encode()),
-        });
-        let expires_at_ms = kind.map(|_| state.deadline()).filter(|deadline| *deadline != NEVER);
-        let placeholder = Sibling {
-            timestamp: Timestamp::default(),
+        let version = Sibling {
+            timestamp: self.newest_timestamp(),
             write_id: 0,
-            expires_at_ms: None,
+            expires_at_ms: kind.map(|_| state.deadline()).filter(|deadline| *deadline != NEVER),
             content: None,
             origin: None,
-            strict: None,
+            strict: self.versions().values().find_map(|sibling| sibling.strict.clone()),
         };
-        let strict = self.versions().values().find_map(|sibling| sibling.strict.clone());
-        let mut visible = Sibling {
-            timestamp: self.newest_timestamp(),
-            expires_at_ms,
-            content,
-            strict,
-            ..placeholder.clone()
+        let content = match (kind, self.siblings()) {
+            (None, _) => None,
+            (Some(Kind::String), _) => state.string(),
+            (_, [(_, only)]) if state.has_entries_of_one_version() => only.content.clone(),
+            _ => return Some(VisibleObject::from_merged(self, state, version)),
         };
-        for dot in self.versions().dots().collect::<Vec<_>>() {
-            self.versions_mut().replace(dot, std::mem::replace(&mut visible, placeholder.clone()));
-        }
-        Some(VisibleObject::new(self))
+        Some(VisibleObject::new(self.collapse(|_| Sibling { content, ..version })))
     }
 
     /// Returns the time at which all of a CRDT key's data has expired, in Unix milliseconds, or 0 if it is
@@ -165,7 +186,7 @@ impl Object {
             && let Some(cleared_before) = self.crdt_versions().map(|version| version.cleared_before).max()
         {
             remaining.retain(|(dot, sibling)| {
-                EncodedState::from_sibling(dot.actor, sibling).has_writes_from(cleared_before)
+                EncodedState::from_sibling(*dot, sibling).has_writes_from(cleared_before)
             });
         }
         if remaining.len() > 1 {

@@ -14,20 +14,20 @@
 //! O(log n) time, and encoding the result mostly copies bytes. For a large collection, the result is
 //! only a [patch](crate::crdt::patch).
 
-mod index;
+mod chain;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use bytes::Bytes;
 use gramme_base::planted;
-use gramme_vclock::Actor;
+use gramme_vclock::{Actor, Dot};
 
-use self::index::Index;
 use crate::crdt::element::{self, Element, ElementValue, Kind, NEVER, WriteOrigin, Writer};
-use crate::crdt::layout::{EncodedState, Encoder, Form, entry_name, has_writers_below, without_marks};
-use crate::crdt::patch::{PatchPolicy, Projection, is_too_obsolete};
-use crate::{Content, Sibling, Timestamp, limits};
+use crate::crdt::layout::{
+    self, Cursor, EncodedState, Encoder, entry_name, has_writers_below, without_marks,
+};
+use crate::{Collection, Content, PatchPolicy, Sibling, SortedSet, Timestamp, ValueView, limits};
 
 /// The merged state of a CRDT key, with the changes of the current write.
 #[derive(Clone, Debug)]
@@ -40,11 +40,22 @@ pub(crate) struct CrdtState {
     /// The data type of the entries, if there are any.
     entry_kind: Kind,
     /// The versions whose entries are merged on access: the whole ones, followed by the patches. `writers` starts
-    /// with the writers of the first one.
+    /// with the writers of the chain's top layer, or else with those of the first version.
     versions: Vec<EncodedState>,
+    /// The indexes of the versions that formed the chain when they were merged.
+    chain: Range<usize>,
     /// The entries that override those of `versions`. A removed entry has no elements.
     changes: BTreeMap<Bytes, Vec<Element>>,
-    index: Index,
+    view: Option<Box<chain::View>>,
+}
+
+/// The version that a write creates. The default is a tombstone.
+#[derive(Default)]
+pub(crate) struct NewState {
+    pub(crate) content: Option<Content>,
+    pub(crate) expires_at_ms: Option<u64>,
+    /// The merged versions that remain, because the content is a patch.
+    pub(crate) kept: Vec<Dot>,
 }
 
 /// One or more hash fields or set members in the merged state.
@@ -59,10 +70,12 @@ enum Entry<'a> {
 impl EncodedState {
     /// Returns the CRDT state of a version. A plain value or tombstone converts to the state that its write
     /// produces.
-    pub(crate) fn from_sibling(actor: Actor, sibling: &Sibling) -> Self {
-        if let Some(state) = sibling.content.as_ref().and_then(Self::from_content) {
+    pub(crate) fn from_sibling(dot: Dot, sibling: &Sibling) -> Self {
+        if let Some(mut state) = sibling.content.as_ref().and_then(Self::from_content) {
+            state.dot = dot;
             return state;
         }
+        let actor = dot.actor;
         let origin = WriteOrigin { timestamp: sibling.timestamp, actor };
         let deadline = sibling.expires_at_ms.map(|expires_at| ElementValue::Deadline {
             expires_at: expires_at.min(limits::MAX_EXPIRY_MS),
@@ -88,8 +101,9 @@ impl CrdtState {
             key_elements: Vec::new(),
             entry_kind: Kind::Hash,
             versions: Vec::new(),
+            chain: 0..0,
             changes: BTreeMap::new(),
-            index: Index::NONE,
+            view: None,
         }
     }
 
@@ -106,13 +120,14 @@ impl CrdtState {
             if one.is_patch() != other.is_patch() {
                 return one.is_patch().cmp(&other.is_patch());
             }
-            let actors = |version: &EncodedState| version.writers.iter().map(|writer| writer.actor).collect();
-            let one: Vec<_> = actors(one);
-            let other: Vec<_> = actors(other);
-            (other.len(), other).cmp(&(one.len(), one))
+            let actor = |writer: &Writer| writer.actor;
+            let by_length = other.writers.len().cmp(&one.writers.len());
+            by_length.then_with(|| other.writers.iter().map(actor).cmp(one.writers.iter().map(actor)))
         });
-        state.writers = versions.first().map(|first| first.writers.clone()).unwrap_or_default();
-        for writer in versions.iter().skip(1).flat_map(|version| &version.writers) {
+        state.chain = chain::arrange(&mut versions);
+        let (before, rest) = versions.split_at(state.chain.end.saturating_sub(1));
+        state.writers = rest.first().map(|first| first.writers.clone()).unwrap_or_default();
+        for writer in rest.iter().skip(1).chain(before).flat_map(|version| &version.writers) {
             state.observe(*writer);
         }
         state.versions = versions;
@@ -233,7 +248,7 @@ impl CrdtState {
             elements.retain(|element| element.anchor >= end);
         }
         self.versions.retain(|version| version.has_writes_from(end));
-        self.index = Index::NONE;
+        self.view = None;
     }
 
     /// Removes the elements that have expired at `now` (in Unix milliseconds). Runs before every read and
@@ -278,14 +293,6 @@ impl CrdtState {
         &self.versions[self.bases().len()..]
     }
 
-    /// Returns the only patch if it has observed all whole versions, so that its entries need no merging.
-    fn current_patch(&self) -> Option<&EncodedState> {
-        let [patch] = self.patches() else { return None };
-        let is_observed = |writer: &Writer| patch.observed(writer.actor) >= Some(writer.observed);
-        let has_observed_all = self.bases().iter().flat_map(|base| &base.writers).all(is_observed);
-        (has_observed_all && self.first_differing_writer(patch).is_none()).then_some(patch)
-    }
-
     /// Returns the first writer index that means something else in `version` than in the merged state.
     fn first_differing_writer(&self, version: &EncodedState) -> Option<usize> {
         version.writers.iter().zip(&self.writers).position(|(theirs, ours)| theirs.actor != ours.actor)
@@ -296,7 +303,7 @@ impl CrdtState {
     /// If `may_copy` is set, the entries that need no merging are returned without decoding them.
     fn entries(&self, may_copy: bool) -> impl Iterator<Item = Entry<'_>> {
         let may_copy = may_copy && self.can_copy_entries();
-        let current_patch = self.current_patch().filter(|_| may_copy);
+        let chain_patches = self.only_chain().filter(|_| may_copy).map_or(0, |chain| chain.len() - 1);
         // An encoded entry means the same in all versions if it uses only the writer indexes that they share.
         let shared_writers = self.bases().iter().filter_map(|base| self.first_differing_writer(base)).min();
         let mut cursors: Vec<_> = self.versions.iter().map(|version| Cursor::new(version, 0)).collect();
@@ -326,8 +333,8 @@ impl CrdtState {
                     return Some(Entry::Run(version, index..end));
                 }
                 let name = bases.iter().filter_map(Cursor::name).chain(overridden).min()?;
-                let patched =
-                    current_patch.and_then(|_| patches[0].entry).filter(|entry| entry_name(entry) == name);
+                let last = patches.iter().rposition(|patch| patch.name() == Some(name));
+                let patched = last.filter(|last| *last < chain_patches).and_then(|last| patches[last].entry);
                 for cursor in cursors.iter_mut().filter(|cursor| cursor.name() == Some(name)) {
                     cursor.advance(1);
                 }
@@ -378,12 +385,8 @@ impl CrdtState {
     pub(crate) fn kind(&self) -> Option<Kind> {
         if self.has_string_elements() {
             (!self.is_drained()).then_some(Kind::String)
-        } else if let Some(ranking) = self.index.ranking() {
-            (!ranking.is_empty()).then_some(self.entry_kind)
         } else {
-            // Checking the changes first avoids merging every entry that this write has removed.
-            let has_entries = self.changes.values().any(|elements| !elements.is_empty());
-            (has_entries || self.entries(true).next().is_some()).then_some(self.entry_kind)
+            self.has_entries().then_some(self.entry_kind)
         }
     }
 
@@ -417,7 +420,7 @@ impl CrdtState {
     pub(crate) fn fully_expires_at(&self) -> Option<u64> {
         let strings = self.key_elements.iter().filter(|element| !element.is_deadline());
         let newest_string = strings.map(Element::oldest_write).max();
-        if newest_string.is_none() && self.entries(true).next().is_none() {
+        if newest_string.is_none() && !self.has_entries() {
             return Some(0);
         }
         let deadline = Some(self.deadline()).filter(|deadline| *deadline != NEVER)?;
@@ -451,8 +454,19 @@ impl CrdtState {
         self.versions.len() == 1 && self.can_copy_entries() && self.changes.is_empty()
     }
 
-    pub(crate) const fn cleared_before(&self) -> WriteOrigin {
-        self.cleared_before
+    /// Returns the key's value, or `None` if it is absent. A collection holds its [layers](Self::layers).
+    pub(crate) fn view(&mut self, writer: Option<Writer>) -> Option<ValueView> {
+        Some(match self.kind()? {
+            Kind::String => ValueView::String(self.string()?),
+            Kind::Hash => ValueView::Hash(Collection(self.layers(writer))),
+            Kind::Set => ValueView::Set(Collection(self.layers(writer))),
+            Kind::SortedSet => ValueView::SortedSet(SortedSet(self.layers(writer))),
+        })
+    }
+
+    /// Returns the size of all versions in bytes.
+    pub(crate) fn size(&self) -> usize {
+        self.versions.iter().map(EncodedState::size).sum()
     }
 
     pub(crate) fn writers(&self) -> &[Writer] {
@@ -471,9 +485,13 @@ impl CrdtState {
     pub(crate) fn entry_mut(&mut self, kind: Kind, name: &Bytes) -> &mut Vec<Element> {
         // A drained counter reads as absent, but still has elements.
         self.key_elements.retain(Element::is_deadline);
-        self.entry_kind = kind;
+        if std::mem::replace(&mut self.entry_kind, kind) != kind {
+            self.view = None;
+        }
+        if let Some(view) = &mut self.view {
+            view.stale.insert(name.clone());
+        }
         let elements = self.elements(Some(name));
-        self.index.will_change(kind, name, &elements);
         self.changes.entry(name.clone()).or_insert(elements)
     }
 
@@ -490,6 +508,7 @@ impl CrdtState {
 
     /// Moves all entries into `changes`. Takes O(n log n) time for n entries.
     fn decode_all(&mut self) {
+        self.view = None;
         if !self.versions.is_empty() {
             let entries =
                 self.decoded_entries().map(|(name, elements)| (Bytes::copy_from_slice(name), elements));
@@ -542,15 +561,11 @@ impl CrdtState {
 
     // Versions.
 
-    /// Converts the state to the content and expiry time of the version that `writer` creates.
+    /// Converts the state to the version that `writer` creates.
     ///
     /// The content is a plain value if possible. Otherwise it is the encoded state, or a patch if `patches` allows
     /// one, and expires at [`Self::fully_expires_at`].
-    pub(crate) fn into_version(
-        mut self,
-        writer: Writer,
-        patches: Option<PatchPolicy>,
-    ) -> (Option<Content>, Option<u64>) {
+    pub(crate) fn into_version(mut self, writer: Writer, patches: Option<PatchPolicy>) -> NewState {
         let is_plain =
             |element: &Element| element.is_deadline() || matches!(element.value, ElementValue::String(_));
         if self.cleared_before == last_write(&writer)
@@ -558,7 +573,8 @@ impl CrdtState {
             && self.changes.values().all(Vec::is_empty)
             && self.key_elements.iter().all(is_plain)
         {
-            return (self.string(), Some(self.deadline()).filter(|deadline| *deadline != NEVER));
+            let expires_at_ms = Some(self.deadline()).filter(|deadline| *deadline != NEVER);
+            return NewState { content: self.string(), expires_at_ms, kept: Vec::new() };
         }
         self.observe(writer);
         if !self.can_copy_entries() && !planted!(CrdtDeleteObservedOnly) {
@@ -566,85 +582,10 @@ impl CrdtState {
             self.remove_idle_writers(|writer| last_write(writer) < cleared_before);
         }
         let patch = patches.and_then(|policy| self.encode_patch(last_write(&writer), policy));
-        (patch.or_else(|| Some(self.encode())), self.fully_expires_at())
-    }
-
-    /// Encodes the entries that differ from those of the whole versions, or returns `None` if the write at `origin`
-    /// must create a whole version. Takes O(p log p) time for p such entries.
-    fn encode_patch(&self, origin: WriteOrigin, policy: PatchPolicy) -> Option<Content> {
-        let max_bytes = policy.max_patch_bytes(self.bases().iter().map(EncodedState::size))?;
-        // Otherwise the write also changes entries that it does not name.
-        let has_same_kind = |version: &EncodedState| version.kind == Some(self.entry_kind);
-        if !self.can_copy_entries()
-            || !self.versions.iter().all(has_same_kind)
-            || self.kind() != Some(self.entry_kind)
-        {
-            return None;
-        }
-        let patched =
-            self.patches().iter().flat_map(|patch| (0..patch.len()).filter_map(|index| patch.entry(index)));
-        let patched = patched.map(entry_name).filter(|_| !planted!(PatchDropEarlier));
-        let names: BTreeSet<&[u8]> = patched.chain(self.changes.keys().map(|name| &name[..])).collect();
-        let base = self.bases().iter().max_by_key(|base| base.size())?;
-        if is_too_obsolete(
-            base.size(),
-            names.iter().filter_map(|name| base.find(name)).map(<[u8]>::len).sum(),
-        ) {
-            return None;
-        }
-        let capacity = self.patches().iter().map(EncodedState::size).sum::<usize>() + 256;
-        let mut encoder = self.encoder(Form::Patch, capacity);
-        let current = self.current_patch();
-        for name in names {
-            if let Some(elements) = self.changes.get(name) {
-                if !(planted!(PatchForgetRemoval) && elements.is_empty()) {
-                    encoder.put_entry(
-                        name,
-                        &[&elements[..], &[Element::new(origin, ElementValue::Mark)]].concat(),
-                    );
-                }
-            } else if let Some(entry) = current.and_then(|patch| patch.find(name)) {
-                encoder.copy_entry(entry);
-            } else {
-                // A whole version that has observed a mark has removed it, and includes the change.
-                let mut elements = self.merge_entry(name);
-                elements.sort_by_key(Element::is_mark);
-                if elements.last().is_some_and(Element::is_mark) && !planted!(PatchDropConcurrentMark) {
-                    encoder.put_entry(name, &elements);
-                }
-            }
-            if encoder.entry_bytes() > max_bytes {
-                return None;
-            }
-        }
-        Some(encoder.finish(self.entry_kind))
-    }
-
-    /// Encodes the part of a collection that `projection` selects, or returns `None` if there are no entries.
-    pub(crate) fn encode_excerpt(&self, projection: &Projection) -> Option<Content> {
-        // One further entry shows that the key exists.
-        let first = match self.index.ranking() {
-            Some(ranking) => &ranking.first()?.1[..],
-            None => match self.entries(true).next()? {
-                Entry::Run(version, range) => entry_name(version.entry(range.start)?),
-                Entry::Encoded(entry) => entry_name(entry),
-                Entry::Decoded(name, _) => name,
-            },
-        };
-        let count = |entry| if let Entry::Run(_, range) = entry { range.len() } else { 1 };
-        let length: usize = match self.index.ranking() {
-            _ if !projection.needs_length => 1,
-            Some(ranking) => ranking.len(),
-            None => self.entries(true).map(count).sum(),
-        };
-        let mut encoder = self.encoder(Form::Excerpt { length: length as u32 }, 256);
-        for name in projection.names.iter().map(|name| &name[..]).chain([first]).collect::<BTreeSet<_>>() {
-            let elements = self.elements(Some(name));
-            if !elements.is_empty() {
-                encoder.put_entry(name, &elements);
-            }
-        }
-        Some(encoder.finish(self.entry_kind))
+        let min_base_bytes = patches.unwrap_or(PatchPolicy::DEFAULT).min_base_bytes;
+        let (content, kept) =
+            patch.unwrap_or_else(|| (layout::ordered_from(self.encode(), min_base_bytes), Vec::new()));
+        NewState { content: Some(content), expires_at_ms: self.fully_expires_at(), kept }
     }
 
     /// Returns `true` if the state is a collection whose entries all expire together, if at all.
@@ -655,69 +596,27 @@ impl CrdtState {
             && self.writers.iter().all(|writer| writer.observed.millis() < deadline)
     }
 
-    /// Returns the encoded entries, including the changes that `writer` has made. Takes O(1) time if there
-    /// is one unchanged version, and otherwise O(n) for n entries unless there is a `projection`.
-    ///
-    /// Leaves the state as it is. Changing a copy instead would take time proportional to the changes.
-    pub(crate) fn encoded(
-        &mut self,
-        writer: Writer,
-        projection: Option<&Projection>,
-    ) -> Option<EncodedState> {
-        if self.has_entries_of_one_version() {
-            return self.versions.first().cloned();
-        }
-        let writers = self.writers.clone();
-        self.observe(writer);
-        let excerpt = projection.and_then(|projection| self.encode_excerpt(projection));
-        let content = excerpt.unwrap_or_else(|| self.encode());
-        self.writers = writers;
-        EncodedState::from_content(&content)
-    }
-
     /// Encodes the merged state. Takes O(n) time for n entries.
     pub(crate) fn encode(&self) -> Content {
         let largest = self.bases().iter().map(EncodedState::size).max().unwrap_or_default();
         let patched: usize = self.patches().iter().map(EncodedState::size).sum();
-        let mut encoder = self.encoder(Form::Whole, largest + patched + 64 * (2 + self.changes.len()));
+        let mut encoder = self.encoder(largest + patched + 64 * self.changes.len());
         for entry in self.entries(true) {
             match entry {
                 Entry::Run(version, range) => encoder.copy_entries(version, range),
                 Entry::Encoded(entry) => encoder.copy_entry(entry),
-                Entry::Decoded(name, elements) => encoder.put_entry(name, &elements),
+                Entry::Decoded(name, elements) => _ = encoder.put_entry(name, &elements),
             }
         }
         encoder.finish(self.entry_kind)
     }
 
-    fn encoder(&self, form: Form, capacity: usize) -> Encoder<'_> {
-        Encoder::new(form, self.cleared_before, &self.writers, &self.key_elements, capacity)
+    /// Starts an encoding of this state with about `entry_bytes` of entries.
+    pub(crate) fn encoder(&self, entry_bytes: usize) -> Encoder<'_> {
+        Encoder::new(self.cleared_before, &self.writers, &self.key_elements, entry_bytes + 128)
     }
 }
 
 const fn last_write(writer: &Writer) -> WriteOrigin {
     WriteOrigin { timestamp: writer.observed, actor: writer.actor }
-}
-
-/// A position in the entries of a version.
-#[derive(Clone, Copy)]
-struct Cursor<'a> {
-    version: &'a EncodedState,
-    index: usize,
-    /// The entry at `index`, or `None` at the end.
-    entry: Option<&'a [u8]>,
-}
-
-impl<'a> Cursor<'a> {
-    fn new(version: &'a EncodedState, index: usize) -> Self {
-        Self { version, index, entry: version.entry(index) }
-    }
-
-    fn name(&self) -> Option<&'a [u8]> {
-        self.entry.map(entry_name)
-    }
-
-    fn advance(&mut self, count: usize) {
-        *self = Self::new(self.version, self.index + count);
-    }
 }

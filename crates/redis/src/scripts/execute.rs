@@ -1,12 +1,13 @@
 //! Sends a connection's scripts to their key's coordinator, or runs them on this node if they cannot write.
 
 use bytes::Bytes;
-use gramme_object::{Command, Key, MutationError, Program, Replies, Script};
+use gramme_object::{Command, Key, MutationError, Program, Projection, Replies, Script};
 use gramme_quorum::PutError;
 use gramme_resp::{Reply, Version};
 use gramme_runtime::requests::RequestError;
 
 use super::commands::ScriptCommand;
+use super::excerpt::{Coverage, PinnedInputs};
 use super::jobs::{self, Attempt};
 use super::messages::{encode_result, split_messages, take_messages};
 use super::sandbox::{Data, Sandbox};
@@ -15,6 +16,21 @@ use super::{ReadOnly, is_script, render, script_step, transaction_commands};
 use crate::error::{Outcome, from_request_error};
 use crate::executor::Executor;
 use crate::plan::Entry;
+
+/// The number of runs on excerpts after which a read-only script runs on the whole value.
+const MAX_EXCERPT_RUNS: usize = 5;
+
+/// The result of running read-only scripts once.
+struct SnapshotRun {
+    /// The replies of the scripts before the first miss.
+    replies: Replies,
+    /// The size of these replies and those of earlier runs.
+    reply_bytes: usize,
+    /// The inputs of the first script without a reply.
+    pinned: Option<PinnedInputs>,
+    /// The part of the value for the next run, or `None` for all of it.
+    projection: Option<Projection>,
+}
 
 /// The result of running commands that include a script.
 pub(crate) enum ScriptRun {
@@ -68,45 +84,81 @@ impl Executor<'_> {
         Ok(run)
     }
 
-    /// Runs scripts on this node against the result of one get.
+    /// Runs scripts on this node, each against the result of one get. See [`super::excerpt`] for the repetitions.
     async fn run_on_snapshot(
         &self,
         key: &Key,
         scripts: &[&Command],
         reason: ReadOnly,
     ) -> Result<ScriptRun, RequestError> {
-        let found = self.get(key, None).await?;
-        if let Some(version) = self.required_version() {
-            let checked = version.condition.check_write(&found.object);
-            checked.map_err(|changed| RequestError::Put(PutError::Rejected(changed.into())))?;
-        }
-        debug_assert!(scripts.iter().copied().all(is_script), "other commands need a put");
-        let scripts: Vec<Command> = scripts.iter().copied().cloned().collect();
-        let client = jobs::client_of(&scripts);
-        let entry = Entry::from_object(&found.object);
-        let key = key.clone();
-        let peer = self.peer;
-        drop(found);
-        // The job holds the value while it waits for a thread.
-        let mut permit = self.memory.permit();
-        let bytes = entry.as_ref().map_or(0, |entry| entry.bytes);
-        if !permit.try_grow(bytes) {
-            return Ok(ScriptRun::NeedsMemory { bytes });
-        }
-        let work = move |attempt: &mut Attempt<'_>| -> Result<Replies, MutationError> {
-            let mut sandbox = Sandbox::new(attempt, key.bucket(), Some(key.clone()), Some(peer));
-            let mut replies = Replies::new();
-            for command in &scripts {
-                if let Command::Script(script) = command {
-                    let encoded =
-                        sandbox.run(attempt.interpreter, script, Data::Snapshot(entry.as_ref(), reason))?;
-                    replies.push(Ok(gramme_object::Reply::Strings(encoded)));
-                }
+        let mut projection = Some(Projection::default());
+        let mut pinned: Option<PinnedInputs> = None;
+        let mut replies = Replies::new();
+        let mut reply_bytes = 0_usize;
+        let mut runs = 0;
+        loop {
+            let object = self.get(key, projection.as_ref()).await?.object;
+            if let Some(version) = self.required_version() {
+                let checked = version.condition.check_write(&object);
+                checked.map_err(|changed| RequestError::Put(PutError::Rejected(changed.into())))?;
             }
-            Ok(replies)
-        };
-        let replies = jobs::run(self.server, client, work).await.map_err(RequestError::Put)?;
-        Ok(ScriptRun::Done { replies, context: Bytes::new() })
+            // The job holds the value while it waits for a thread.
+            let mut permit = self.memory.permit();
+            let bytes = object.size() + reply_bytes;
+            if !permit.try_grow(bytes) {
+                return Ok(ScriptRun::NeedsMemory { bytes });
+            }
+            let fetched = projection.filter(|_| object.is_excerpt());
+            if fetched.is_some() && pinned.is_none() {
+                let time = self.server.handle.shared.clock.unix_time();
+                pinned = Some(PinnedInputs { seed: rand::random(), time });
+            }
+            let pending: Vec<Command> = scripts[replies.len()..].iter().copied().cloned().collect();
+            let client = jobs::client_of(&pending);
+            let key = key.clone();
+            let peer = self.peer;
+            let work = move |attempt: &mut Attempt<'_>| -> Result<SnapshotRun, MutationError> {
+                let entry = Entry::from_object(&object);
+                let mut sandbox = Sandbox::new(attempt, key.bucket(), Some(key.clone()), Some(peer));
+                sandbox.pinned = pinned;
+                sandbox.reply_bytes = reply_bytes;
+                if let Some(fetched) = fetched.clone() {
+                    sandbox.coverage = Coverage::Covered { fetched, reads: Vec::new() };
+                }
+                let mut run = SnapshotRun { replies: Replies::new(), reply_bytes, pinned, projection: None };
+                for command in &pending {
+                    let Command::Script(script) = command else { unreachable!("other commands need a put") };
+                    let result =
+                        sandbox.run(attempt.interpreter, script, Data::Snapshot(entry.as_ref(), reason));
+                    if !sandbox.coverage.has_missed() {
+                        run.replies.push(Ok(gramme_object::Reply::Strings(result?)));
+                        run.reply_bytes = sandbox.reply_bytes;
+                        run.pinned = sandbox.pinned;
+                        sandbox.coverage.clear_reads();
+                        continue;
+                    }
+                    let needed = sandbox.coverage.next_projection();
+                    let fits = needed.as_ref().is_some_and(Projection::is_within_budget);
+                    // The first script that has missed may select fewer members than estimated.
+                    if fits || run.projection.is_none() {
+                        run.projection = needed;
+                    }
+                    if !fits || result.is_err() {
+                        break;
+                    }
+                }
+                Ok(run)
+            };
+            let run = jobs::run(self.server, client, work).await.map_err(RequestError::Put)?;
+            runs = if run.replies.is_empty() { runs + 1 } else { 1 };
+            replies.extend(run.replies);
+            if replies.len() == scripts.len() {
+                return Ok(ScriptRun::Done { replies, context: Bytes::new() });
+            }
+            reply_bytes = run.reply_bytes;
+            pinned = run.pinned;
+            projection = run.projection.filter(|_| runs < MAX_EXCERPT_RUNS);
+        }
     }
 
     /// Runs a `SCRIPT` command, or a script without keys.

@@ -18,9 +18,7 @@ use bytes::Bytes;
 use gramme_base::{ClusterVersion, Codec};
 use gramme_config::config::AUDIT_TARGET;
 use gramme_lua::{Abort, Host, Interpreter, Invocation, Limits, LogLevel};
-use gramme_object::{
-    Command, CrdtWrite, Key, MutationError, Program, Projection, Script, ScriptClient, ValueView,
-};
+use gramme_object::{Command, CrdtWrite, Key, MutationError, Program, Script, ScriptClient, ValueView};
 use gramme_pubsub::Message;
 use gramme_quorum::PutError;
 use gramme_redis_data::Caller;
@@ -31,12 +29,13 @@ use gramme_runtime::requests::RequestError;
 use gramme_step::ScriptJob;
 
 use super::commands::{self, Eval};
+use super::excerpt::{Coverage, PinnedInputs};
 use super::jobs::{self, Attempt};
 use super::messages::encode_result;
 use super::{ReadOnly, max_job_bytes};
 use crate::error::{Outcome, coded, error, escape_truncated, from_request_error, needs_upgrade, too_large};
 use crate::info::time_reply;
-use crate::plan::{Action, BarrierCommand, Derived, Effect, Entry, Plan, Query, as_ok, projection};
+use crate::plan::{Action, BarrierCommand, Derived, Effect, Entry, Plan, Query, as_ok};
 use crate::pubsub::PubSubCommand;
 use crate::scripts::threads::Budget;
 use crate::server::Server;
@@ -47,8 +46,8 @@ use crate::table::{CommandSpec, InScript};
 const MAX_LOG_CHARS: usize = 1_024;
 /// An upper bound on the ratio between the sizes of a hash's reply in memory and its stored value.
 const REPLY_EXPANSION: usize = 5;
-/// The number of `TIME` commands that return the planned time in a probe or replay. A script may wait for time to pass.
-const PLANNED_TIME_CALLS: u8 = 16;
+/// The number of `TIME` commands that return the planned or pinned time. A script may wait for time to pass.
+const FIXED_TIME_CALLS: u8 = 16;
 /// The commands that Redis does not allow in scripts, and that are not in the command table.
 const FORBIDDEN_COMMANDS: &str = "acl bgrewriteaof bgsave debug failover fcall fcall_ro function latency module \
     monitor psync replconf replicaof save shutdown slaveof sync wait";
@@ -122,12 +121,15 @@ pub(super) struct Sandbox {
     may_replay: bool,
     /// Whether the script runs only to find its key, and therefore logs nothing.
     pub(super) is_probe: bool,
+    pub(super) coverage: Coverage,
+    /// The time and the seed, if the job must be repeatable.
+    pub(super) pinned: Option<PinnedInputs>,
     /// The highest version that a command may need.
     cluster_version: ClusterVersion,
     /// The origin of the current script.
     client: ScriptClient,
     written_bytes: usize,
-    reply_bytes: usize,
+    pub(super) reply_bytes: usize,
     /// The encoded messages that the current Lua script has published.
     messages: Vec<u8>,
 }
@@ -146,6 +148,8 @@ impl Sandbox {
             wanted_key: None,
             may_replay: false,
             is_probe: false,
+            coverage: Coverage::Whole,
+            pinned: None,
             cluster_version: attempt.server.handle.shared.cluster_version(),
             client: ScriptClient::default(),
             written_bytes: 0,
@@ -174,10 +178,10 @@ impl Sandbox {
             sandbox: self,
             data,
             entry: None,
-            is_current: false,
             undo: None,
             may_write: true,
             planned_time_calls: 0,
+            pinned_time_calls: 0,
         };
         match &script.program {
             Program::Lua { source, keys, arguments } => {
@@ -190,6 +194,17 @@ impl Sandbox {
                 host.run_transaction(interpreter, commands)
             }
         }
+    }
+
+    /// Seeds the samples of the next Lua script or command of a transaction, and returns the seed of `math.random`.
+    ///
+    /// The seeds do not depend on the number of earlier samples, which can differ between runs.
+    fn reseed(&mut self) -> Option<i32> {
+        let pinned = self.pinned.as_mut()?;
+        let seed = pinned.seed;
+        pinned.seed = seed.wrapping_mul(0x2c1b_3c6d).rotate_left(15);
+        self.session.sample_seed = Some((seed as u64) << 32);
+        Some(seed)
     }
 
     fn max_value_bytes(&self) -> usize {
@@ -233,7 +248,9 @@ impl Sandbox {
     }
 
     fn may_log(&self) -> bool {
-        !self.is_probe && self.session.server.scripts.log_limit.try_take(self.client.user, 1, Instant::now())
+        !self.is_probe
+            && !self.coverage.has_missed()
+            && self.session.server.scripts.log_limit.try_take(self.client.user, 1, Instant::now())
     }
 
     /// Aborts the script unless `key` is the job's key.
@@ -298,16 +315,16 @@ fn not_allowed() -> Reply {
 struct ScriptHost<'a, 'b> {
     sandbox: &'a mut Sandbox,
     data: Data<'b>,
-    /// The last whole value that was read from the private copy. Reading all of a collection is expensive.
+    /// The value of the private copy, if it has been read since the last write.
     entry: Option<Entry>,
-    /// Whether `entry` includes all writes.
-    is_current: bool,
     /// The private copy before the first write of the running Lua script.
     undo: Option<CrdtWrite>,
     /// Whether the flags of the running Lua script, and the command that started it, allow writes.
     may_write: bool,
     /// The number of further `TIME` commands that return the planned time.
     planned_time_calls: u8,
+    /// The number of further `TIME` commands that do not advance the pinned time.
+    pinned_time_calls: u8,
 }
 
 impl ScriptHost<'_, '_> {
@@ -331,7 +348,9 @@ impl ScriptHost<'_, '_> {
         let limits =
             Limits { memory_bytes: self.sandbox.heap_bytes(), reply_bytes, is_quick: self.sandbox.is_quick };
         let version = self.sandbox.session.state.version;
-        let invocation = Invocation { source, keys, arguments, version, limits, seed: None };
+        let seed = self.sandbox.reseed();
+        self.pinned_time_calls = FIXED_TIME_CALLS;
+        let invocation = Invocation { source, keys, arguments, version, limits, seed };
         let result = self.run_or_replay(interpreter, invocation);
         self.may_write = true;
         if matches!(result, Err(Abort::Timeout)) {
@@ -339,7 +358,7 @@ impl ScriptHost<'_, '_> {
         }
         if let (Err(_), Some(undo), Data::Copy(copy)) = (&result, self.undo.take(), &mut self.data) {
             **copy = undo;
-            self.is_current = false;
+            self.entry = None;
         }
         result
     }
@@ -360,7 +379,7 @@ impl ScriptHost<'_, '_> {
             self.sandbox.messages.clear();
         }
         let seed = Some(planned_seed(self.sandbox.client, &invocation));
-        self.planned_time_calls = PLANNED_TIME_CALLS;
+        self.planned_time_calls = FIXED_TIME_CALLS;
         let result = interpreter.run(Invocation { seed, ..invocation }, self);
         self.planned_time_calls = 0;
         result
@@ -401,6 +420,7 @@ impl ScriptHost<'_, '_> {
         if self.is_out_of_time() {
             return Err(Abort::Timeout);
         }
+        self.sandbox.reseed();
         match commands::parse_queued(words) {
             None => match self.plan(words.to_vec())? {
                 (_, Plan::Done(invalid @ Reply::Error(_))) => Err(Abort::Host(invalid)),
@@ -463,7 +483,13 @@ impl ScriptHost<'_, '_> {
                 Ok(fold.apply(replies?))
             }
             Plan::Barrier(barrier) => match &*barrier {
-                BarrierCommand::Derive(derived) => self.run_derived(name, derived),
+                BarrierCommand::Derive(derived) if matches!(self.sandbox.coverage, Coverage::Whole) => {
+                    self.run_derived(name, derived)
+                }
+                BarrierCommand::Derive(_) => {
+                    self.sandbox.coverage = Coverage::NeedsWhole;
+                    Err(Abort::Host(Reply::Null))
+                }
                 _ => Err(self.sandbox.second_key()),
             },
             Plan::PubSub(command) => match *command {
@@ -491,13 +517,25 @@ impl ScriptHost<'_, '_> {
         Ok(Reply::Integer(0))
     }
 
+    fn run_read(&mut self, query: Query) -> Result<Reply, Abort> {
+        let is_covered = self.sandbox.coverage.covers(&query);
+        let reply = if is_covered { query.run(self.value()) } else { query.run(None) };
+        self.sandbox.coverage.record(query, is_covered);
+        // The script runs again, so the client never sees the reply.
+        if matches!(self.sandbox.coverage, Coverage::NeedsWhole) {
+            Err(Abort::Host(Reply::Null))
+        } else {
+            Ok(reply)
+        }
+    }
+
     fn run_action(&mut self, name: &str, action: Action) -> Result<Reply, Abort> {
         // A command can name its key any number of times.
         if self.is_out_of_time() {
             return Err(Abort::Timeout);
         }
         let (command, render) = match action {
-            Action::Read(query) => return Ok(self.run_query(&query)),
+            Action::Read(query) => return self.run_read(query),
             Action::Write(command, render) => (command, render),
         };
         let copy = match &mut self.data {
@@ -515,13 +553,13 @@ impl ScriptHost<'_, '_> {
         if self.undo.is_none() {
             self.undo = Some(copy.clone());
         }
-        self.is_current = false;
+        self.entry = None;
         Ok(render(copy.run(&command)))
     }
 
     fn run_derived(&mut self, name: &str, derived: &Derived) -> Result<Reply, Abort> {
         derived.keys().try_for_each(|key| self.sandbox.check_key(key))?;
-        let effect = self.with_value(derived.projection.as_ref(), |entry| derived.run_on_one(entry));
+        let effect = derived.run_on_one(self.value());
         let Effect { commands, reply } = effect.unwrap_or_else(Effect::from);
         for command in commands {
             if let failed @ Reply::Error(_) = self.run_action(name, Action::Write(command, as_ok))? {
@@ -531,33 +569,12 @@ impl ScriptHost<'_, '_> {
         Ok(reply)
     }
 
-    fn run_query(&mut self, query: &Query) -> Reply {
-        if let Data::Copy(copy) = &mut self.data
-            && let Some(reply) = query.run_indexed(copy)
-        {
-            return reply;
-        }
-        self.with_value(projection(std::slice::from_ref(query)).as_ref(), |entry| query.run(entry))
-    }
-
-    /// Calls `read` with the key's value, or with at least the part of it that is `needed`.
-    fn with_value<T>(&mut self, needed: Option<&Projection>, read: impl FnOnce(Option<&Entry>) -> T) -> T {
-        if let Data::Copy(copy) = &mut self.data
-            && !self.is_current
-            && let Some(needed) = needed
-        {
-            return read(copy.read_projected(needed).map(to_entry).as_ref());
-        }
-        read(self.whole_value())
-    }
-
-    fn whole_value(&mut self) -> Option<&Entry> {
+    fn value(&mut self) -> Option<&Entry> {
         match &mut self.data {
             Data::Snapshot(entry, _) => *entry,
             Data::Copy(copy) => {
-                if !self.is_current {
+                if self.entry.is_none() {
                     self.entry = copy.read().map(to_entry);
-                    self.is_current = true;
                 }
                 self.entry.as_ref()
             }
@@ -573,7 +590,7 @@ fn planned_seed(client: ScriptClient, call: &Invocation<'_>) -> i32 {
 }
 
 fn to_entry((value, expires): (ValueView, Option<u64>)) -> Entry {
-    Entry { value, expires, bytes: 0 }
+    Entry { value, expires, bytes: 0, is_fetched_whole: false }
 }
 
 impl Host for ScriptHost<'_, '_> {
@@ -582,6 +599,16 @@ impl Host for ScriptHost<'_, '_> {
         if name == "time" && self.planned_time_calls > 0 {
             self.planned_time_calls -= 1;
             return Ok(time_reply(Duration::from_micros(self.sandbox.client.planned_at_us)));
+        }
+        if name == "time"
+            && let Some(pinned) = &mut self.sandbox.pinned
+        {
+            match self.pinned_time_calls.checked_sub(1) {
+                Some(calls) => self.pinned_time_calls = calls,
+                // Later scripts must not see an earlier time.
+                None => pinned.time = self.sandbox.session.server.handle.shared.clock.unix_time(),
+            }
+            return Ok(time_reply(pinned.time));
         }
         self.run_plan(name, plan)
     }

@@ -10,16 +10,16 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use bytes::Bytes;
 use gramme_api::HashedKey;
 use gramme_base::TokenBucket;
 use gramme_cluster::ClusterState;
 use gramme_gossip::MemberState;
-use gramme_object::Object;
+use gramme_object::{OutgoingObject, StoredObject};
 use gramme_quorum::ReplicaError;
 use gramme_ring::NodeId;
 use gramme_shard::{MAX_REPLY_BYTES, ShardContext};
 use gramme_step::{Instant, LoadFailed, RequestId, ScanPage, ScanRange, ScanWaiter, StepContext};
+use gramme_vclock::Dot;
 
 use super::leaf::{RESPONSE_TIMEOUT_US, send_repair};
 use super::missed_keys::MissedKeys;
@@ -90,7 +90,9 @@ struct Delivery {
 #[derive(Clone, Debug)]
 struct Row {
     hashed_key: HashedKey,
-    stored: Bytes,
+    stored: StoredObject,
+    /// The form in which the row is sent. The window counts `stored`, because the peer may lack all of it.
+    outgoing: OutgoingObject,
     read_at: Instant,
 }
 
@@ -159,7 +161,7 @@ impl CatchUp {
     /// Queues the rows of the read `number` for sending.
     pub(super) fn on_page(
         &mut self,
-        now: Instant,
+        cx: &StepContext,
         peer: NodeId,
         number: u64,
         result: Result<ScanPage, LoadFailed>,
@@ -173,8 +175,9 @@ impl CatchUp {
             }
         }
         for (hashed_key, stored) in page.rows {
-            if Object::decode(&stored).is_ok_and(|object| !object.versions().is_empty()) {
-                delivery.unsent.push_back(Row { hashed_key, stored, read_at: now });
+            if stored.decode().is_ok_and(|object| !object.versions().is_empty()) {
+                let outgoing = OutgoingObject::from_row(&stored, cx.limits.small_layer_bytes());
+                delivery.unsent.push_back(Row { hashed_key, stored, outgoing, read_at: cx.now.monotonic });
             }
         }
     }
@@ -186,10 +189,15 @@ impl CatchUp {
         peer: NodeId,
         id: RequestId,
         failure: Option<ReplicaError>,
+        missing_layers: &[Dot],
     ) -> bool {
         let Some(delivery) = self.delivery_to(peer) else { return false };
         let Some(SentRow { row, sent_at }) = delivery.in_flight.remove(&id) else { return false };
         delivery.in_flight_bytes -= row.stored.len();
+        if let Some(outgoing) = row.outgoing.with_layers(missing_layers) {
+            delivery.unsent.push_front(Row { outgoing, ..row });
+            return true;
+        }
         match failure {
             // The peer stored the row, whether or not its replica is quorum-eligible.
             None | Some(ReplicaError::Recovering | ReplicaError::Unverified) => {
@@ -374,8 +382,8 @@ impl Delivery {
         let is_shared = local.store.owns(hashed_key.partition)
             && local.cluster.map.layout().is_any_owner(hashed_key.partition, peer);
         if is_shared && !local.collect_if_dead(peer, &hashed_key, &row.stored) {
-            let id = send_repair(local, peer, &hashed_key, row.stored.clone());
-            local.cx.stats.catch_up_sent_bytes += row.stored.len() as u64;
+            let id = send_repair(local, peer, &hashed_key, row.outgoing.bytes());
+            local.cx.stats.catch_up_sent_bytes += row.outgoing.size() as u64;
             self.in_flight_bytes += row.stored.len();
             self.in_flight.insert(id, SentRow { row, sent_at: local.cx.now.monotonic });
         }

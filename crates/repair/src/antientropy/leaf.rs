@@ -2,7 +2,8 @@
 //!
 //! This node sends its keys with the digests of their versions. The peer replies with the objects that this
 //! node lacks, and lists the keys that it lacks itself. The comparison continues once all of them are merged
-//! on both sides.
+//! on both sides. The peer withholds the layers of a collection that this node's context covers. This node withholds all large
+//! layers until the peer asks for them.
 //!
 //! If this node has few rows of a partition, all leaves differ and it has almost no keys to send. One comparison
 //! then copies the whole partition in key order, with a full reply and one write batch for each round trip.
@@ -11,10 +12,10 @@ use std::ops::Range;
 
 use bytes::Bytes;
 use gramme_api::{HashedKey, ScanBound, digest_of};
-use gramme_object::{IncomingObject, Key, Object};
+use gramme_object::{IncomingObject, Key, OutgoingObject, Sibling, StoredObject};
 use gramme_quorum::ReplicaPosition;
 use gramme_ring::{NodeId, PartitionId};
-use gramme_shard::{ChangeMarker, ShardContext, repair_durability, request_header};
+use gramme_shard::{ChangeMarker, ShardContext, decode_incoming, repair_durability, request_header};
 use gramme_step::{
     Instant, RequestId, SCAN_BATCH_ROWS, ScanRange, ScanWaiter, SpaceUse, WriteOptions, WriteWaiter,
 };
@@ -49,7 +50,7 @@ pub(super) struct LeafComparison {
     /// resumes.
     pub(super) after: Option<Key>,
     /// The current page of local rows in a Merkle leaf comparison, which the peer may request.
-    pub(super) rows: Vec<(HashedKey, Bytes)>,
+    pub(super) rows: Vec<(HashedKey, StoredObject)>,
     /// The maximum length of `rows`. Those beyond the end of the peer's page are read and sent again for the next one.
     row_limit: usize,
     /// The position up to which `rows` is complete.
@@ -220,7 +221,7 @@ impl LeafComparison {
         &mut self,
         local: &mut ShardContext<'_>,
         reply: &CompareRangeReply,
-    ) -> Vec<(HashedKey, Bytes)> {
+    ) -> Vec<(HashedKey, OutgoingObject)> {
         let mut requested = std::mem::take(&mut self.rows);
         requested.retain(|(hashed_key, ours)| {
             reply.missing_keys.contains(&hashed_key.key)
@@ -230,8 +231,13 @@ impl LeafComparison {
                 }
         });
         self.merging += requested.len();
-        self.bytes += requested.iter().map(|(_, stored)| stored.len() as u64).sum::<u64>();
-        requested
+        let mut repairs = Vec::with_capacity(requested.len());
+        for (hashed_key, stored) in requested {
+            let object = OutgoingObject::from_row(&stored, local.cx.limits.small_layer_bytes());
+            self.bytes += object.size() as u64;
+            repairs.push((hashed_key, object));
+        }
+        repairs
     }
 
     pub(super) fn merge(
@@ -243,8 +249,10 @@ impl LeafComparison {
         can_wait: bool,
     ) -> bool {
         let hashed_key = local.cluster.map.hash_key(key.clone());
-        let decoded = Object::decode(stored).ok().filter(|_| hashed_key.partition == self.range.partition);
-        let Some(object) = decoded else {
+        let decoded = decode_incoming(key, stored.clone())
+            .ok()
+            .filter(|_| hashed_key.partition == self.range.partition);
+        let Some(incoming) = decoded else {
             self.is_complete = false;
             return true;
         };
@@ -259,23 +267,30 @@ impl LeafComparison {
         let writer = WriteWaiter::Exchange(comparison_id, self.peer);
         let write_options =
             WriteOptions { writer, level: repair_durability(cluster, key), priority: Priority::Background };
-        let incoming = IncomingObject::whole(object, stored.clone());
         store.merge(cx, &hashed_key, incoming, write_options);
         true
     }
 }
 
 /// Summarizes a local row for a peer. Returns `None` if it has no versions or cannot be decoded.
-pub(super) fn compared_key((hashed_key, stored): &(HashedKey, Bytes)) -> Option<ComparedKey> {
-    let object = Object::decode(stored).ok().filter(|object| !object.versions().is_empty())?;
+pub(super) fn compared_key((hashed_key, stored): &(HashedKey, StoredObject)) -> Option<ComparedKey> {
+    let object = stored.decode().ok().filter(|object| !object.versions().is_empty())?;
     let key = hashed_key.key.clone();
-    let context = if object.is_restorable(&key) { Context::new() } else { object.context().clone() };
+    // The peer must not withhold a purged layer, which looks like any tombstone if it had no expiry of its own.
+    let may_lack_layer =
+        object.versions().len() > 1 && key.is_crdt() && object.versions().values().any(Sibling::is_tombstone);
+    let context =
+        if object.is_restorable(&key) || may_lack_layer { Context::new() } else { object.context().clone() };
     Some(ComparedKey { digest: digest_of(&key, &object).0, context, key })
 }
 
-/// Returns `true` if merging the encoded object `ours` into `theirs` changes nothing.
-fn includes(theirs: &Bytes, ours: &Bytes) -> bool {
-    let (Ok(theirs), Ok(ours)) = (Object::decode(theirs), Object::decode(ours)) else { return false };
+/// Returns `true` if merging `ours` into the encoded object `theirs` changes nothing.
+fn includes(theirs: &Bytes, ours: &StoredObject) -> bool {
+    let (Ok(theirs), Ok(ours)) = (IncomingObject::decode(theirs.clone()), ours.decode()) else {
+        return false;
+    };
+    // If `ours` has superseded a withheld layer, the merge removes that layer.
+    let Ok(theirs) = theirs.complete(&ours, |_| false) else { return false };
     let mut merged = theirs.clone();
     merged.merge(&ours);
     merged == theirs

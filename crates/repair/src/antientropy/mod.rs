@@ -40,7 +40,7 @@ use gramme_api::{RecoveringPartition, ScanBound, leaf_bits};
 use gramme_base::{TokenBucket, debug_panic};
 use gramme_cluster::ClusterState;
 use gramme_gossip::MemberState;
-use gramme_object::Object;
+use gramme_object::IncomingObject;
 use gramme_quorum::ReplicaError;
 use gramme_ring::change::LayoutId;
 use gramme_ring::{NodeId, PartitionId};
@@ -285,7 +285,7 @@ impl AntiEntropy {
         id: RequestId,
         failure: ReplicaError,
     ) {
-        if self.catch_up.on_outcome(local.cx, to, id, Some(failure)) {
+        if self.catch_up.on_outcome(local.cx, to, id, Some(failure), &[]) {
             return self.drive_catch_up(local);
         }
         let exchange = self.peers.get(&to).and_then(|peer| peer.exchange.as_ref());
@@ -322,7 +322,7 @@ impl AntiEntropy {
     ) {
         let rows = result.iter().flat_map(|page| &page.rows);
         charge(&mut self.token_bucket, local.cx, rows.map(|(_, stored)| stored.len() as u64).sum());
-        self.catch_up.on_page(local.cx.now.monotonic, peer, number, result);
+        self.catch_up.on_page(local.cx, peer, number, result);
         self.drive_catch_up(local);
     }
 
@@ -654,9 +654,9 @@ impl AntiEntropy {
         // A page costs the bytes read or the bytes transferred, whichever is more. The former are already charged.
         let compared = comparison.rows.iter().map(|(_, stored)| stored.len() as u64).sum::<u64>();
         comparison.on_reply(local, number, reply);
-        for (hashed_key, stored) in comparison.take_requested(local, reply) {
-            let id = send_repair(local, from, &hashed_key, stored);
-            row_requests.insert(id, RowRequest::Repair { number, hashed_key });
+        for (hashed_key, object) in comparison.take_requested(local, reply) {
+            let id = send_repair(local, from, &hashed_key, object.bytes());
+            row_requests.insert(id, RowRequest::Repair { number, hashed_key, object });
         }
         let bytes = std::mem::take(&mut comparison.bytes);
         comparison.deadline = Some(local.cx.now.monotonic + RESPONSE_TIMEOUT_US);
@@ -687,17 +687,33 @@ impl AntiEntropy {
         id: RequestId,
         reply: &WriteReply,
     ) -> bool {
-        if self.catch_up.on_outcome(local.cx, from, id, to_replica_error(reply.header.status)) {
+        if self.catch_up.on_outcome(
+            local.cx,
+            from,
+            id,
+            to_replica_error(reply.header.status),
+            &reply.missing_layers,
+        ) {
             self.drive_catch_up(local);
             return true;
         }
         let Some(Exchange { comparisons, row_requests, .. }) = self.exchange_with(from) else { return false };
-        let Some(RowRequest::Repair { number, hashed_key }) = row_requests.remove(&id) else { return false };
+        let Some(RowRequest::Repair { number, hashed_key, object }) = row_requests.remove(&id) else {
+            return false;
+        };
         let Some(comparison) = comparisons.get_mut(&number) else {
             debug_panic!("a request has outlived its comparison");
             return true;
         };
         local.observe_epoch(from, comparison.range.partition, reply.header.epoch);
+        if let Some(object) = object.with_layers(&reply.missing_layers) {
+            // The rate limit has counted the whole row when it was read.
+            local.cx.stats.anti_entropy_transferred_bytes += object.size() as u64;
+            comparison.deadline = Some(local.cx.now.monotonic + RESPONSE_TIMEOUT_US);
+            let id = send_repair(local, from, &hashed_key, object.bytes());
+            row_requests.insert(id, RowRequest::Repair { number, hashed_key, object });
+            return true;
+        }
         let (is_accepted, is_final) = match to_replica_error(reply.header.status) {
             // The peer stored the object, whether or not its replica is quorum-eligible.
             None | Some(ReplicaError::Recovering | ReplicaError::Unverified) => (true, true),
@@ -715,14 +731,16 @@ impl AntiEntropy {
         }
         // The peer's version of a strict key replaces the local one, but only if that merge succeeds.
         let is_replaced = hashed_key.key.is_strict() && !reply.object.is_empty();
-        let theirs = if reply.object.is_empty() { Ok(Object::new()) } else { Object::decode(&reply.object) };
+        let successors = match reply.object.is_empty() {
+            true => Ok(Vec::new()),
+            false => IncomingObject::decode(reply.object.clone()).map(|theirs| theirs.dots()),
+        };
         if is_accepted
             && has_both
             && !reply.superseded.is_empty()
             && !is_replaced
-            && let Ok(theirs) = theirs
+            && let Ok(successors) = successors
         {
-            let successors = theirs.versions().dots().collect();
             let writer = WriteWaiter::Exchange(number, from);
             local.store.drop_superseded(local.cx, &hashed_key, reply.superseded.clone(), successors, writer);
         } else {

@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use gramme_api::HashedKey;
 use gramme_base::{Backoff, TokenBucket, debug_panic};
+use gramme_object::OutgoingObject;
 use gramme_ring::{NodeId, PartitionId};
 use gramme_shard::{MAX_PARTITIONS_PER_REQUEST, MAX_REPLY_BYTES, ShardContext, ShardStore};
 use gramme_step::{Instant, RequestId, StepContext};
@@ -93,7 +94,7 @@ pub(super) enum RowRequest {
     /// The keys of one page, for the peer to compare.
     Compare { number: u64 },
     /// A row that the peer lacks.
-    Repair { number: u64, hashed_key: HashedKey },
+    Repair { number: u64, hashed_key: HashedKey, object: OutgoingObject },
 }
 
 /// An anti-entropy exchange that this node initiated.

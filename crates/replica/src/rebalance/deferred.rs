@@ -54,6 +54,9 @@ impl DeferredRequests {
 /// for a newer cluster layout.
 fn size(message: &PeerMessage) -> usize {
     match message {
+        PeerMessage::Read(read) => {
+            read.extras.as_ref().and_then(|extras| extras.merged.as_ref()).map_or(0, bytes::Bytes::len)
+        }
         PeerMessage::Write(write) => write.object.len(),
         PeerMessage::Repair(repair) => repair.object.len(),
         PeerMessage::Hint(hint) => hint.object.len(),
@@ -65,7 +68,6 @@ fn size(message: &PeerMessage) -> usize {
             .map(|row| size_of_val(row) + row.key.as_bytes().len() + row.context.encoded_len())
             .sum(),
         PeerMessage::Heartbeat(_)
-        | PeerMessage::Read(_)
         | PeerMessage::ReadReply(_)
         | PeerMessage::ReadDigests(_)
         | PeerMessage::ScanIndex(_)

@@ -253,7 +253,7 @@ impl GlobalStep<'_> {
     pub(crate) fn send_progress(&mut self, reply_to: ReplyTo, awaited_replicas: BTreeSet<NodeId>) {
         let mut progress = Box::new(self.progress());
         progress.health.awaited_replicas.extend(awaited_replicas);
-        self.notify_after_barrier(WriteWaiter::Progress { reply_to, progress });
+        self.reply_after_barrier(WriteWaiter::Progress { reply_to, progress });
     }
 
     /// Returns `true` if a departing node must delay its removal, so that its clients can leave and their requests can finish.

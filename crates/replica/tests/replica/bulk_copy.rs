@@ -292,7 +292,7 @@ fn routine_exchange_shuffles_partitions_and_skips_recovering_ones() {
 pub(crate) fn compare_with(harness: &mut Harness, key: &Key, dot: Dot) -> CompareRangeReply {
     let hash = PARTITIONER.hash(key.as_bytes()).0;
     let context = [dot].into_iter().collect();
-    let header = harness.header();
+    let header = harness.header_for(key);
     let keys = vec![ComparedKey { key: key.clone(), digest: 1, context }];
     let range = CompareRange { header, first: hash, last: hash, after: None, last_key: None, keys };
     harness.step(Input::Message { from: B, id: RequestId(5), message: PeerMessage::CompareRange(range) });

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use gramme_api::{ClientPut, Response};
-use gramme_object::{Command, Key, Object, STRICT_TYPE};
+use gramme_object::{Command, IncomingObject, Key, Object, STRICT_TYPE};
 use gramme_ring::NodeId;
 use gramme_step::{Input, Limits, RequestId, ScanPage, StoredState};
 use gramme_wire::PeerMessage;
@@ -91,12 +91,16 @@ fn wait_while_alive(harness: &mut Harness, seconds: u64) {
     }
 }
 
-/// Answers all repairs with `status`, and returns their rows.
+/// Answers all repairs with `status`, and returns their rows. C first asks for any withheld layers.
 fn answer_repairs(harness: &mut Harness, status: ReplicaStatus) -> BTreeMap<Key, Bytes> {
     let mut rows = BTreeMap::new();
     while let Some((to, id, message)) = harness.sent.pop() {
         if let PeerMessage::Repair(Repair { key, object, .. }) = message {
             assert_eq!(to, C);
+            if let Ok(IncomingObject::WithoutLayers(partial)) = IncomingObject::decode(object.clone()) {
+                harness.request_layers(C, id, &partial.withheld().collect::<Vec<_>>());
+                continue;
+            }
             assert!(rows.insert(key, object).is_none(), "a row was sent twice");
             harness.acknowledge(C, id, status);
         }
@@ -146,6 +150,24 @@ fn returning_owner_receives_current_row_of_each_missed_key_once() {
     assert_eq!(harness.replica.stats().catch_up_memory_bytes, 0);
     wait(&mut harness, SECOND);
     assert!(recipients(&harness, "Roots").contains(&C), "an exchange still follows");
+}
+
+#[test]
+fn returning_owner_does_not_receive_layers_that_it_has() {
+    let mut harness = with_missed_writes(LIMITS);
+    for count in [1_000, 1] {
+        let fields =
+            (0..count).map(|number| (Bytes::from(format!("{count}-{number}")), Bytes::from(vec![1; 40])));
+        write(&mut harness, commands(vec![Command::SetFields(fields.collect())]));
+    }
+    reconnect(&mut harness);
+    while let Some((_, id, message)) = harness.sent.pop() {
+        if let PeerMessage::Repair(repair) = message {
+            assert!(repair.object.len() < 1_000);
+            harness.acknowledge(C, id, ReplicaStatus::DoneSynced);
+        }
+    }
+    assert_eq!(harness.replica.stats().catch_up_keys_delivered, KEYS as u64 + 1);
 }
 
 #[test]

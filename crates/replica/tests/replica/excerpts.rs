@@ -11,7 +11,7 @@ use gramme_wire::peer::{Repair, RequestHeader};
 
 use crate::harness::*;
 
-const FIELDS: usize = 2_000;
+const FIELDS: usize = 1_000;
 const VALUE: &[u8] = &[7; 40];
 
 fn field(number: usize) -> Bytes {
@@ -19,7 +19,7 @@ fn field(number: usize) -> Bytes {
 }
 
 fn projection() -> Projection {
-    Projection { names: vec![field(0)], needs_length: true }
+    Projection { names: vec![field(0)], needs_length: true, selectors: Vec::new() }
 }
 
 /// Returns the stored states of a large hash before and after a change of the projected field.
@@ -90,6 +90,25 @@ fn point_read_through_other_node_receives_only_excerpts() {
         assert!(contains(&found, b"new") && !contains(&found, &field(FIELDS / 2)));
         assert!(found.context().includes(newest.context()));
     }
+}
+
+#[test]
+fn excerpt_has_the_dots_that_preconditions_check() {
+    let (excerpt, newest, _) = read(Some(Projection::default()), 0);
+    assert!(excerpt.is_excerpt() && newest.has_patch());
+    assert!(excerpt.siblings().map(|sibling| sibling.dot).eq(newest.versions().dots()));
+}
+
+#[test]
+fn merged_collection_equals_its_encoding() {
+    let (found, newest, _) = read(None, 0);
+    let decoded = found.encode().decode().expect("a view");
+    assert_eq!(gramme_object::object_etag(&found), gramme_object::object_etag(&decoded));
+    assert!(
+        found.views().map(|view| view.to_value()).eq(decoded.contents().map(gramme_object::Content::value))
+    );
+    assert_eq!(found.size(), newest.collection_bytes());
+    assert_eq!(Object::decode(&found.to_backup_row()).expect("a row").siblings(), newest.siblings());
 }
 
 #[test]

@@ -106,6 +106,7 @@ impl Harness {
                 position: ReplicaPosition::default(),
                 superseded: Vec::new(),
                 object: Bytes::new(),
+                missing_layers: Vec::new(),
             }),
             _ => return None,
         })

@@ -7,7 +7,7 @@ use gramme_api::{
     PropertiesChange, PropertiesPatch, Response, Scope, SigningKeys,
 };
 use gramme_base::ClusterVersion;
-use gramme_object::{Command, Content, Key, Object, REDIS_TYPE, Sibling, Timestamp, WriteOp};
+use gramme_object::{Command, Content, Key, Object, REDIS_TYPE, Sibling, StoredObject, Timestamp, WriteOp};
 use gramme_quorum::{ActorEpoch, GetOptions, PutError, Quorum, ReplicaPosition};
 use gramme_replica::Replica;
 use gramme_ring::change::{LayoutDelta, PartitionChange};
@@ -47,6 +47,8 @@ pub(crate) struct Harness {
     pub(crate) removed: std::collections::BTreeSet<Key>,
     /// The hints stored for other nodes.
     pub(crate) hints: std::collections::BTreeMap<HashedKey, Bytes>,
+    /// The stored form of the objects and hints that were written with layers.
+    pub(crate) layered: std::collections::BTreeMap<HashedKey, StoredObject>,
     /// The rows of secondary indexes.
     pub(crate) index_rows: std::collections::BTreeSet<IndexRow>,
     /// The results of scans and index reads that have not been delivered, while the test holds them back.
@@ -88,6 +90,7 @@ pub(crate) const LIMITS: Limits = Limits {
     collection_bytes: 1 << 20,
     string_bytes: 1 << 20,
     patch_base_bytes: Limits::DEFAULT.patch_base_bytes,
+    absorb_percent: Limits::DEFAULT.absorb_percent,
     staged_bytes: 1 << 20,
     in_flight_bytes: 1 << 26,
     script_value_bytes: 1 << 25,
@@ -223,6 +226,7 @@ pub(crate) fn start_with_config(config: Config, recovered: StoredState) -> Harne
         objects: std::collections::BTreeMap::new(),
         removed: std::collections::BTreeSet::new(),
         hints: std::collections::BTreeMap::new(),
+        layered: std::collections::BTreeMap::new(),
         index_rows: std::collections::BTreeSet::new(),
         held_reads: None,
         base: recovered.position,
@@ -382,7 +386,7 @@ impl Harness {
                     self.blocked_loads.push((load, hashed_key));
                 }
                 Effect::Load { load, hashed_key } => {
-                    let result = Ok(self.stored(&hashed_key).cloned());
+                    let result = Ok(self.stored(&hashed_key));
                     self.step(Input::Loaded { load, result });
                 }
                 Effect::Scan { scan, rows, after, limit } => {
@@ -443,17 +447,24 @@ impl Harness {
     /// Completes all blocked loads.
     pub(crate) fn complete_loads(&mut self) {
         for (load, hashed_key) in std::mem::take(&mut self.blocked_loads) {
-            let result = Ok(self.stored(&hashed_key).cloned());
+            let result = Ok(self.stored(&hashed_key));
             self.step(Input::Loaded { load, result });
         }
     }
 
     /// Returns the row stored on disk for `hashed_key`.
-    fn stored(&self, hashed_key: &HashedKey) -> Option<&Bytes> {
-        match hashed_key.namespace {
+    fn stored(&self, hashed_key: &HashedKey) -> Option<StoredObject> {
+        let whole = match hashed_key.namespace {
             Namespace::Data => self.objects.get(&hashed_key.key),
             Namespace::Hints(_) => self.hints.get(hashed_key),
-        }
+        };
+        Some(self.stored_form(hashed_key, whole?))
+    }
+
+    /// Returns an encoded object in the form in which it was written. One that a test has inserted has no layers.
+    fn stored_form(&self, hashed_key: &HashedKey, whole: &Bytes) -> StoredObject {
+        let layered = self.layered.get(hashed_key).filter(|stored| stored.encoded() == *whole);
+        layered.cloned().unwrap_or_else(|| whole.clone().into())
     }
 
     /// Returns one page of rows from the disk, in key order.
@@ -462,8 +473,7 @@ impl Harness {
             ScanRange::Range { partition, first, last } => (partition, first..=last),
             ScanRange::Hints(target, _) => return self.hint_page(target, after),
             ScanRange::Keys(keys) => {
-                return ScanPage::from_keys(&keys, |key| Ok::<_, ()>(self.stored(key).cloned()))
-                    .expect("a page");
+                return ScanPage::from_keys(&keys, |key| Ok::<_, ()>(self.stored(key))).expect("a page");
             }
             ScanRange::Group { .. } => panic!("range queries of key groups are tested in the simulator"),
         };
@@ -483,7 +493,12 @@ impl Harness {
         rows.truncate(limit);
         let next = rows.last().filter(|_| has_more).map(|(hashed_key, _)| hashed_key.clone());
         ScanPage {
-            rows: rows.into_iter().filter_map(|(hashed_key, stored)| Some((hashed_key, stored?))).collect(),
+            rows: rows
+                .into_iter()
+                .filter_map(|(hashed_key, stored)| {
+                    Some((hashed_key.clone(), self.stored_form(&hashed_key, &stored?)))
+                })
+                .collect(),
             next,
         }
     }
@@ -494,7 +509,9 @@ impl Harness {
             self.hints.iter().filter(|(hashed_key, _)| hashed_key.namespace == Namespace::Hints(target));
         let rows = rows.filter(|(hashed_key, _)| after.is_none_or(|after| *hashed_key > after));
         ScanPage {
-            rows: rows.map(|(hashed_key, stored)| (hashed_key.clone(), stored.clone())).collect(),
+            rows: rows
+                .map(|(hashed_key, stored)| (hashed_key.clone(), self.stored_form(hashed_key, stored)))
+                .collect(),
             next: None,
         }
     }
@@ -503,12 +520,19 @@ impl Harness {
     pub(crate) fn commit_all(&mut self) {
         for change in std::mem::take(&mut self.pending).into_iter().inspect(|_| self.committed += 1).flatten()
         {
+            if let BatchOp::Object { hashed_key, object, .. } = &change
+                && object.has_layers()
+            {
+                self.layered.insert(hashed_key.clone(), object.clone());
+            }
             match change {
                 BatchOp::Object { hashed_key, object, .. } if hashed_key.namespace == Namespace::Data => {
                     self.removed.remove(&hashed_key.key);
-                    self.objects.insert(hashed_key.key, object);
+                    self.objects.insert(hashed_key.key, object.encoded());
                 }
-                BatchOp::Object { hashed_key, object, .. } => drop(self.hints.insert(hashed_key, object)),
+                BatchOp::Object { hashed_key, object, .. } => {
+                    self.hints.insert(hashed_key, object.encoded());
+                }
                 BatchOp::Removed { hashed_key } if hashed_key.namespace == Namespace::Data => {
                     self.objects.remove(&hashed_key.key);
                     self.removed.insert(hashed_key.key);
@@ -673,6 +697,19 @@ impl Harness {
             position: ReplicaPosition::default(),
             superseded: Vec::new(),
             object: Bytes::new(),
+            missing_layers: Vec::new(),
+        };
+        self.step(Input::Message { from, id, message: PeerMessage::WriteReply(reply) });
+    }
+
+    /// Replies to a write or repair that `from` lacks the withheld `layers`.
+    pub(crate) fn request_layers(&mut self, from: NodeId, id: RequestId, layers: &[Dot]) {
+        let reply = WriteReply {
+            header: header(ReplicaStatus::MissingLayers),
+            position: ReplicaPosition::default(),
+            superseded: Vec::new(),
+            object: Bytes::new(),
+            missing_layers: layers.to_vec(),
         };
         self.step(Input::Message { from, id, message: PeerMessage::WriteReply(reply) });
     }

@@ -71,7 +71,7 @@ impl Harness {
     }
 
     pub(crate) fn reply_to_hint(&mut self, from: NodeId, id: RequestId, status: ReplicaStatus) {
-        let reply = HintReply { header: header(status) };
+        let reply = HintReply { header: header(status), missing_layers: Vec::new() };
         self.step(Input::Message { from, id, message: PeerMessage::HintReply(reply) });
     }
 
@@ -553,7 +553,11 @@ fn hint_rejected_as_stale_is_resent_at_new_epoch() {
     let (_, id, _) = harness.take_sent_hints().pop().expect("a hint");
     let header =
         gramme_wire::peer::ReplyHeader { epoch: LayoutId::new(1, 2), ..header(ReplicaStatus::StaleEpoch) };
-    harness.step(Input::Message { from: owner, id, message: PeerMessage::HintReply(HintReply { header }) });
+    harness.step(Input::Message {
+        from: owner,
+        id,
+        message: PeerMessage::HintReply(HintReply { header, missing_layers: Vec::new() }),
+    });
     assert!(
         harness
             .sent
@@ -655,6 +659,7 @@ fn acknowledgement_lists_actor_epochs_of_owners_only() {
             position: ReplicaPosition::default(),
             superseded: Vec::new(),
             object: Bytes::new(),
+            missing_layers: Vec::new(),
         };
         harness.step(Input::Message { from: to, id, message: PeerMessage::WriteReply(reply) });
     }

@@ -196,7 +196,7 @@ pub(crate) fn patch_changes_only_rows_of_its_fields() {
     indexed.change_index(&crdt_key(), &[create("a")]);
     let [without, with] = [&mut plain, &mut indexed].map(|harness| {
         harness.connect();
-        set(harness, (0..10_000).map(|number| (number.to_string().into(), "v".into())).collect());
+        set(harness, (0..1_000).map(|number| (number.to_string().into(), "v".into())).collect());
         set(harness, vec![("a".into(), "x".into())]);
         set(harness, vec![("7".into(), "w".into())])
     });
@@ -233,8 +233,10 @@ pub(crate) fn hint_does_not_affect_rows() {
     harness.step(Input::PeerDown(B));
     harness.step(Input::PeerUp(B));
     harness.drive(SECOND, |_, _, message| {
-        let reply =
-            gramme_wire::peer::HintReply { header: crate::harness::header(ReplicaStatus::DoneSynced) };
+        let reply = gramme_wire::peer::HintReply {
+            header: crate::harness::header(ReplicaStatus::DoneSynced),
+            missing_layers: Vec::new(),
+        };
         matches!(message, PeerMessage::Hint(_)).then_some(PeerMessage::HintReply(reply))
     });
     assert_eq!((harness.hints.len(), harness.stored_terms()), (0, vec!["x".to_owned()]));

@@ -79,6 +79,7 @@ fn fallback_put_is_stored_as_data_if_node_becomes_owner() {
                 position: gramme_quorum::ReplicaPosition::default(),
                 superseded: Vec::new(),
                 object: bytes::Bytes::new(),
+                missing_layers: Vec::new(),
             };
             harness.step(Input::Message { from: to, id, message: PeerMessage::WriteReply(reply) });
         }
@@ -179,6 +180,7 @@ fn acknowledgement_of_later_epoch_does_not_count() {
         position: gramme_quorum::ReplicaPosition::default(),
         superseded: Vec::new(),
         object: bytes::Bytes::new(),
+        missing_layers: Vec::new(),
     };
     harness.step(Input::Message { from: B, id: first[0].1, message: PeerMessage::WriteReply(reply) });
     assert!(harness.replies.is_empty(), "{:?}", harness.replies);

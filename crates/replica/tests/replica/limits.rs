@@ -7,7 +7,7 @@ use gramme_quorum::{PutError, ReplicaPosition};
 use gramme_step::{BatchSeq, Input, Limits, RequestId, StoredState};
 use gramme_vclock::{Actor, Context, Dot};
 use gramme_wire::PeerMessage;
-use gramme_wire::peer::{DiskPressure, Durability, Hint, Read, Repair, ReplicaStatus, Write};
+use gramme_wire::peer::{DiskPressure, Durability, GetProgress, Hint, Read, Repair, ReplicaStatus, Write};
 
 use crate::harness::*;
 
@@ -506,4 +506,28 @@ fn writes_to_key_with_large_siblings_are_bounded_in_bytes() {
     let is_busy =
         |(_, response): &(_, Response)| matches!(response, Response::Put(Err(PutError::Overloaded)));
     assert!(harness.replies.len() == 7 && harness.replies.iter().all(is_busy), "{:?}", harness.replies);
+}
+
+#[test]
+fn polls_do_not_accumulate_behind_stalled_disk() {
+    let mut harness = start_harness(3, StoredState::default(), Limits { staged_batches: 50, ..LIMITS });
+    let poll = |harness: &mut Harness| {
+        let request = GetProgress { layout: harness.replica.layout().id(), awaits_puts: false };
+        harness.step(Input::Message {
+            from: B,
+            id: RequestId(1),
+            message: PeerMessage::GetProgress(request),
+        });
+    };
+    harness.put(1, client_put("v"));
+    for _ in 0..200 {
+        harness.now += 100_000;
+        poll(&mut harness);
+    }
+    assert_eq!(harness.replica.stats().commitlog_pending_batches, 50);
+
+    harness.commit_all();
+    harness.sent.clear();
+    poll(&mut harness);
+    assert!(harness.sent.iter().any(|(.., message)| matches!(message, PeerMessage::Progress(_))));
 }

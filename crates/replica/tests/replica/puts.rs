@@ -181,6 +181,7 @@ fn put_is_resent_with_same_dot_at_later_epoch() {
             position: ReplicaPosition::default(),
             superseded: Vec::new(),
             object: Bytes::new(),
+            missing_layers: Vec::new(),
         })
     };
     harness.step(Input::Message {

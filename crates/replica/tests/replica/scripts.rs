@@ -27,6 +27,12 @@ pub(crate) fn script() -> ClientPut {
     commands(vec![Command::Script(script)])
 }
 
+/// Returns a put without scripts that is too large to run within a step.
+fn bulk_write() -> ClientPut {
+    let members = (0..2_000).map(|number| bytes::Bytes::from(format!("{number:0200}")));
+    commands(vec![Command::AddMembers(members.collect())])
+}
+
 /// Returns the key's first owner, and the job of `put`, which is running there as request 1.
 fn running(put: ClientPut) -> (Harness, ScriptJob) {
     let mut harness = with_owners([LOCAL_ID, B, C]);
@@ -244,6 +250,26 @@ fn late_put_does_not_split_its_batch() {
     harness.finish_job(rest);
     assert_eq!(harness.replicate(), 1);
     harness.assert_string("3");
+}
+
+#[test]
+fn large_write_runs_outside_the_step_and_does_not_shrink_batches() {
+    let (mut harness, job) = running(bulk_write());
+    for request in 2..4 {
+        harness.put(request, commands(vec![Command::AddMembers(vec![request.to_string().into()])]));
+    }
+    assert!(harness.take_writes().is_empty());
+    harness.now += 60_000;
+    harness.finish_job(job);
+    assert_eq!(harness.replicate(), 1);
+    assert!(matches!(harness.take_response(), Response::Put(Ok(_))));
+
+    // The first version of a collection is large, so the next batch is delayed.
+    harness.now += 200_000;
+    harness.step(Input::Timer);
+    assert!(harness.script_jobs.is_empty(), "small writes run within the step");
+    assert_eq!(harness.replicate(), 1);
+    assert_eq!(harness.replies.len(), 2);
 }
 
 #[test]

@@ -55,6 +55,7 @@ fn put_continues_in_correct_half_after_split() {
             position: write.position,
             superseded: Vec::new(),
             object: bytes::Bytes::new(),
+            missing_layers: Vec::new(),
         };
         harness.step(Input::Message { from, id, message: PeerMessage::WriteReply(reply) });
     }
@@ -120,6 +121,7 @@ fn actor_epoch_of_one_half_does_not_apply_to_other_half() {
             position: write.position,
             superseded: Vec::new(),
             object: bytes::Bytes::new(),
+            missing_layers: Vec::new(),
         };
         harness.step(Input::Message { from, id, message: PeerMessage::WriteReply(reply) });
     };

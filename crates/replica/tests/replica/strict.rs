@@ -30,6 +30,7 @@ const SCRIPTS: &[(Bug, fn())] = &[
     (Bug::WakeAtStage, crate::watches::replica_reports_change_once_it_is_durable),
     (Bug::IgnoreWakeDuringRead, crate::watches::change_during_read_causes_another_read),
     (Bug::PatchWithoutBase, crate::patches::patch_without_base_is_not_stored),
+    (Bug::PatchWithoutLowerPatch, crate::patches::patch_without_lower_patch_is_not_stored),
     (Bug::ConfirmEarly, crate::local_gets::later_gets_share_next_round_trip),
     (Bug::ConfirmStaged, crate::local_gets::staged_key_or_distant_peer_needs_quorum_read),
     (Bug::KeepActorEpoch, ballot_is_not_reused_after_restart),

@@ -288,7 +288,13 @@ fn harness_with_superseded_version(by: &Object, disk_pressure: DiskPressure) -> 
                 let header = header(status);
                 let position = ReplicaPosition::default();
                 let superseded = vec![value.dot];
-                PeerMessage::WriteReply(WriteReply { header, position, superseded, object: object.clone() })
+                PeerMessage::WriteReply(WriteReply {
+                    header,
+                    position,
+                    superseded,
+                    object: object.clone(),
+                    missing_layers: Vec::new(),
+                })
             }
             _ => return None,
         })

@@ -132,8 +132,9 @@ fn follow_up_query_omits_values_that_it_does_not_need() {
     let dots: Vec<Dot> =
         Object::decode(&harness.objects[&key()]).expect("an object").versions().dots().collect();
     assert_eq!(dots.len(), 2);
-    let mut omitted = |dot: Dot, needs_values: bool| {
-        let extras = Some(Box::new(ReadExtras { dots: vec![dot], needs_values, ..ReadExtras::default() }));
+    let mut omitted = |dot: Dot, known: Option<&[Dot]>| {
+        let known = known.map(|known| known.iter().copied().collect());
+        let extras = Some(Box::new(ReadExtras { dots: vec![dot], known, ..ReadExtras::default() }));
         let read = Read { header: harness.header(), key: key(), omit_above_bytes: 8_192, extras };
         harness.step(Input::Message { from: B, id: RequestId(9), message: PeerMessage::Read(read) });
         match harness.sent.pop() {
@@ -143,12 +144,14 @@ fn follow_up_query_omits_values_that_it_does_not_need() {
             other => panic!("{other:?}"),
         }
     };
-    assert_eq!(omitted(dots[0], false), dots);
-    assert_eq!(omitted(dots[0], true), [dots[1]]);
+    assert_eq!(omitted(dots[0], None), dots);
+    assert_eq!(omitted(dots[0], Some(&dots[..])), [dots[1]]);
+    let superseded = Dot::new(gramme_vclock::Actor(2), 1);
     assert!(
-        omitted(Dot::new(gramme_vclock::Actor(2), 1), true).is_empty(),
-        "any version may be the successor"
+        omitted(superseded, Some(&[superseded][..])).is_empty(),
+        "any unknown version may be the successor"
     );
+    assert_eq!(omitted(superseded, Some(&[superseded, dots[0]][..])), [dots[0]]);
 }
 
 /// If the local replica lacks a value that all peers omitted, the value is fetched once, returned and stored

@@ -12,10 +12,11 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use bytes::Bytes;
 use gramme_api::{HashedKey, MAX_SHARDS};
 use gramme_base::ClusterVersion;
+use gramme_object::StoredObject;
 use gramme_ring::{NodeId, PartitionId};
 use gramme_step::{BatchOp, IndexRow, StoredPartition, StoredState};
 use gramme_storage::{
-    CommitEvent, Hooks, OpenedStore, ReopenReason, RepairNeed, RowKey, Stats, Store, WriteBatch,
+    CommitEvent, Hooks, Layer, OpenedStore, ReopenReason, RepairNeed, Row, RowKey, Stats, Store, WriteBatch,
 };
 use gramme_wire::peer::DiskPressure;
 use parking_lot::{Mutex, MutexGuard};
@@ -184,8 +185,8 @@ impl Disk {
     /// disk read.
     ///
     /// Returns `Some(None)` if the row is known not to exist, and `None` if a disk read is needed.
-    pub(crate) fn load_buffered(&self, hashed_key: &HashedKey) -> Option<Option<Bytes>> {
-        self.store.get_buffered(&row_key(hashed_key))
+    pub(crate) fn load_buffered(&self, hashed_key: &HashedKey) -> Option<Option<StoredObject>> {
+        self.store.get_buffered(&row_key(hashed_key)).map(|row| row.map(StoredObject::from))
     }
 
     /// Buffers a shard's write batch, which is submitted to the store no later than the next [`Self::flush`].
@@ -347,10 +348,24 @@ pub(super) fn index_row_key(IndexRow { build, row }: IndexRow) -> RowKey {
     RowKey { namespace: gramme_storage::Namespace::Index, hash: build, key: row }
 }
 
+/// Converts a row of the store to an object. This validates its layers, which takes too long for a worker thread.
+pub(super) fn stored_object(row: Row) -> StoredObject {
+    StoredObject::from_rows(row.value, row.layers)
+}
+
 fn batch_op(change: BatchOp) -> gramme_storage::BatchOp {
     match change {
-        BatchOp::Object { hashed_key, digest, object } => {
-            gramme_storage::BatchOp::PutObject { name: row_key(&hashed_key), digest, value: object }
+        BatchOp::Object { hashed_key, digest, object, old_layers } => {
+            let layers = object.layers().iter().map(|layer| match old_layers.contains(&layer.id) {
+                true => Layer::kept(layer.id, layer.bytes.len()),
+                false => Layer::new(layer.id, layer.bytes.clone()),
+            });
+            gramme_storage::BatchOp::PutObject {
+                name: row_key(&hashed_key),
+                digest,
+                value: object.head().clone(),
+                layers: layers.collect(),
+            }
         }
         BatchOp::Removed { hashed_key } => {
             gramme_storage::BatchOp::DeleteObject { name: row_key(&hashed_key) }
@@ -359,6 +374,7 @@ fn batch_op(change: BatchOp) -> gramme_storage::BatchOp {
             name: index_row_key(row),
             digest: gramme_storage::gramme_merkle::Digest::EMPTY,
             value: Bytes::new(),
+            layers: Box::default(),
         },
         BatchOp::IndexRowRemoved(row) => gramme_storage::BatchOp::DeleteObject { name: index_row_key(row) },
         BatchOp::Leaf { partition, number, leaf } => {

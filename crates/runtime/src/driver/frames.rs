@@ -6,6 +6,7 @@ use std::time::Duration;
 use gramme_api::{ClientRequest, Response};
 use gramme_base::ClusterVersion;
 use gramme_config::config::AUDIT_TARGET;
+use gramme_connections::{ClientId, offload};
 use gramme_object::ReplyObject;
 use gramme_ring::{Layout, NodeId};
 use gramme_step::{Input, RequestId};
@@ -15,6 +16,7 @@ use gramme_wire::peer::{Priority, ReadReply, ReplicaStatus, ReplyHeader, Unsuppo
 use gramme_wire::{ClientMessage, PeerMessage, WireError, client};
 use tokio::time::Instant;
 
+use super::handle::Shared;
 use super::read_queue::Arrival;
 use super::worker::{ControlEvent, NativeCall, Requester, Worker, WorkerMessage};
 use crate::access::{NativeAuthError, NativePeer, Permission};
@@ -188,7 +190,11 @@ impl Worker {
                 },
                 Err(error) if error.is_unsupported() => {
                     self.record_unsupported(connection, method, error);
-                    self.reply(connection, id, &ClientMessage::Unsupported(client::Unsupported { method }));
+                    self.shared.reply(
+                        connection,
+                        id,
+                        &ClientMessage::Unsupported(client::Unsupported { method }),
+                    );
                 }
                 Err(error) => {
                     tracing::warn!(client = ?connection.role(), %error, "undecodable message; closing the connection");
@@ -232,7 +238,7 @@ impl Worker {
             };
             tracing::warn!(target: AUDIT_TARGET, %peer, request, bucket = bucket.as_deref(), denials, "audit: denied: {reason}");
         }
-        self.reply(connection, id, &ClientMessage::Denied(client::Denied { reason }));
+        self.shared.reply(connection, id, &ClientMessage::Denied(client::Denied { reason }));
     }
 
     fn on_client_message(&mut self, connection: &Connection, arrival: Arrival, message: ClientMessage) {
@@ -264,7 +270,7 @@ impl Worker {
             }
             Some(NativeRequest::Time) => {
                 let time = client::TimeReply { wall_clock_ms: (self.wall_clock)() / 1_000 };
-                self.reply(connection, id, &ClientMessage::TimeReply(time));
+                self.shared.reply(connection, id, &ClientMessage::TimeReply(time));
             }
             Some(NativeRequest::CheckDisk) => {
                 super::disk_monitor::check_for_peer(&self.shared, connection, id);
@@ -287,12 +293,39 @@ impl Worker {
     }
 
     pub(super) fn respond_native(&self, call: NativeCall, response: Response) {
-        let NativeCall { connection, id, slot } = call;
-        if self.peer_snapshot.layout.is_removed(connection.role_id()) {
+        if self.peer_snapshot.layout.is_removed(call.connection.role_id()) {
             // The client was removed while its watch was waiting.
-            return connection.close(REMOVED);
+            return call.connection.close(REMOVED);
         }
-        let Some(message) = native::to_reply(self.peer_snapshot.layout.version(), response) else { return };
+        let ring = self.peer_snapshot.layout.version();
+        let bytes = native::collection_bytes(&response);
+        if offload::is_large(bytes) {
+            let client = ClientId::Address(call.connection.remote_address().ip());
+            let mut reservation = self.shared.memory.reservation(client, None, 0);
+            // Without memory, the response cannot wait for a thread.
+            if reservation.try_resize(bytes) {
+                let shared = Arc::clone(&self.shared);
+                tokio::spawn(async move {
+                    if let Some(message) =
+                        shared.offload.spawn(move || native::to_reply(ring, response)).await
+                    {
+                        shared.finish_call(call, message);
+                    }
+                    drop(reservation);
+                });
+                return;
+            }
+        }
+        if let Some(message) = native::to_reply(ring, response) {
+            self.shared.finish_call(call, message);
+        }
+    }
+}
+
+impl Shared {
+    /// Sends the reply to a native call, without its value if that does not fit in the send queue.
+    fn finish_call(&self, call: NativeCall, message: ClientMessage) {
+        let NativeCall { connection, id, slot } = call;
         let sent = match slot {
             Some(mut slot) => {
                 slot.finish(native::result_bytes(&message));
@@ -302,7 +335,7 @@ impl Worker {
             None => try_reply(&connection, id, &message),
         };
         if let Err(SendError::Busy | SendError::TooLarge) = sent {
-            self.shared.rejections.record(Rejection::Memory, &connection.remote_address());
+            self.rejections.record(Rejection::Memory, &connection.remote_address());
             self.reply(&connection, id, &native::without_value(message));
         }
     }
@@ -313,7 +346,7 @@ impl Worker {
     /// response will arrive.
     fn reply(&self, connection: &Connection, id: u64, message: &ClientMessage) {
         if let Err(SendError::Busy | SendError::TooLarge) = try_reply(connection, id, message) {
-            self.shared.rejections.record(Rejection::SlowClient, &connection.remote_address());
+            self.rejections.record(Rejection::SlowClient, &connection.remote_address());
             connection.close("the client is not reading replies");
         }
     }

@@ -11,6 +11,7 @@ use gramme_api::{ClientRequest, Response, StrictKeys};
 use gramme_base::ClusterVersion;
 use gramme_config::config::{AUDIT_TARGET, Config};
 use gramme_config::log_names;
+use gramme_connections::offload::Offload;
 use gramme_connections::registry::{Activity, Connections, Credential};
 use gramme_connections::reservation::ClientMemory;
 use gramme_connections::{ClientId, PauseSignal, turns};
@@ -91,6 +92,10 @@ pub struct Shared {
     identity_conflict: Mutex<Option<(std::time::Instant, String)>>,
     pub history: History,
     pub slow_log: SlowLog,
+    /// The queue for the interfaces' work on whole collections.
+    pub offload: Offload,
+    /// The queue for large writes to collections. They lock their keys, so they must not wait behind reads.
+    pub(super) write_offload: Offload,
     /// The interpreter for scripts. Until it is set, and after it is dropped, scripts fail as if the node were busy.
     pub script_runner: OnceLock<Weak<dyn ScriptRunner>>,
     /// The cluster's users, or `None` until this node has received them.
@@ -157,6 +162,8 @@ impl Shared {
             identity_conflict: Mutex::default(),
             history: History::default(),
             slow_log: SlowLog::new(Duration::from_millis(slow_log_threshold_ms as u64)),
+            offload: Offload::new(config.worker_threads.into()),
+            write_offload: Offload::new(config.worker_threads.max(2).into()),
             script_runner: OnceLock::new(),
             users: Mutex::default(),
             strict_keys: Mutex::default(),

@@ -24,7 +24,7 @@ use gramme_storage::{IndexRange, Range, ReadError, RowKey, Store};
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use tokio::sync::Notify;
 
-use super::disk::{index_row_key, row_key, storage_namespace};
+use super::disk::{index_row_key, row_key, storage_namespace, stored_object};
 
 /// The number of disk reader threads. With several threads, one slow read does not delay other reads.
 const READER_THREADS: usize = 4;
@@ -348,7 +348,7 @@ fn read(store: &Store, job: ReadJob) -> Input {
                 tracing::error!(%error, key = ?hashed_key.key, "a row could not be read");
                 LoadFailed
             });
-            Input::Loaded { load, result }
+            Input::Loaded { load, result: result.map(|row| row.map(stored_object)) }
         }
         ReadJob::Scan { scan, rows, after, limit } => {
             let result = scan_page(store, &rows, after.as_ref(), limit).map_err(|error| {
@@ -406,7 +406,7 @@ fn scan_page(
         ScanRange::Range { partition, first, last } => (Namespace::Data, partition, first, last),
         ScanRange::Keys(ref keys) => {
             return ScanPage::from_keys(keys, |key| {
-                store.get(&row_key(key)).map_err(|error| error.to_string())
+                store.get(&row_key(key)).map(|row| row.map(stored_object)).map_err(|error| error.to_string())
             });
         }
         ScanRange::Hints(target, part) => {
@@ -425,7 +425,7 @@ fn scan_page(
         let key = Key::from_bytes(name.key).map_err(|error| error.to_string())?;
         Ok::<_, String>(HashedKey { namespace, partition, hash: KeyHash(name.hash), key })
     };
-    let rows = page.rows.into_iter().map(|(name, object)| Ok((to_hashed_key(name)?, object)));
+    let rows = page.rows.into_iter().map(|(name, row)| Ok((to_hashed_key(name)?, stored_object(row))));
     Ok(ScanPage {
         rows: rows.collect::<Result<_, String>>()?,
         next: page.next.map(to_hashed_key).transpose()?,

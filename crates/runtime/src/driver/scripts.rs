@@ -1,13 +1,36 @@
-//! Passes scripts from the workers to the threads that run them, and their results back.
+//! Passes scripts and large writes from the workers to the threads that run them, and their results back.
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant};
 
 use gramme_object::{CrdtOutcome, Key};
 use gramme_quorum::PutError;
 use gramme_step::{Input, RequestId, ScriptJob, ScriptResult};
 use tokio::sync::mpsc::UnboundedSender;
 
+use super::handle::Shared;
 use super::worker::WorkerMessage;
+
+/// Starts a job whose result goes to `worker`. A job without scripts bypasses the script threads and their limits.
+pub(super) fn submit(shared: &Arc<Shared>, job: ScriptJob, worker: UnboundedSender<WorkerMessage>) {
+    let completion = ScriptCompletion { put: job.put, key: job.key.clone(), outcome: None, worker };
+    if job.mutation.has_scripts() {
+        if let Some(runner) = shared.script_runner.get().and_then(Weak::upgrade) {
+            runner.submit(job, completion);
+        }
+        return;
+    }
+    let ScriptJob { ttl_us, mutation, write, .. } = job;
+    let deadline = Instant::now() + Duration::from_micros(ttl_us);
+    let work = move || {
+        if Instant::now() < deadline {
+            let outcome = write.run_all(&mutation, |_, _| unreachable!("the write has no scripts"));
+            completion.send(outcome.map_err(PutError::Rejected));
+        }
+    };
+    let shared = Arc::clone(shared);
+    tokio::spawn(async move { shared.write_offload.spawn(work).await });
+}
 
 /// An interpreter that runs scripts outside the worker threads.
 pub trait ScriptRunner: Send + Sync {
@@ -26,10 +49,6 @@ pub struct ScriptCompletion {
 }
 
 impl ScriptCompletion {
-    pub(super) fn new(job: &ScriptJob, worker: UnboundedSender<WorkerMessage>) -> Self {
-        Self { put: job.put, key: job.key.clone(), outcome: None, worker }
-    }
-
     /// Sends the job's result.
     pub fn send(mut self, outcome: Result<CrdtOutcome, PutError>) {
         self.outcome = Some(outcome);

@@ -88,5 +88,8 @@ impl Subject {
 }
 
 fn value_bytes(result: &GetResult) -> usize {
-    result.object.contents().map(Content::as_body).map(<[u8]>::len).sum()
+    match result.object.collection_bytes() {
+        0 => result.object.contents().map(Content::as_body).map(<[u8]>::len).sum(),
+        _ => result.object.size(),
+    }
 }

@@ -8,7 +8,6 @@ use std::thread::JoinHandle;
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, bail};
-use bytes::Bytes;
 use gramme_api::{HostStatus, NodeTooOld};
 use gramme_config::bootstrap::{LOST_DISK_MARKER, storage_options};
 use gramme_config::certificates;
@@ -16,7 +15,7 @@ use gramme_config::config::Config;
 use gramme_config::ring_file::RingFile;
 use gramme_connections::registry::max_connections;
 use gramme_connections::turns;
-use gramme_object::{DecodeError, Object, limits};
+use gramme_object::{DecodeError, limits};
 use gramme_replica::{Replica, StartError};
 use gramme_ring::{NodeId, Partitioner};
 use gramme_step::{Limits, Now};
@@ -162,8 +161,8 @@ pub(super) fn prepare(config: &Config, env: Environment) -> anyhow::Result<Prepa
     let shared = Arc::new(Shared::new(ring.clone(), config, budget, connections));
     let initial_depth = Some(ring.layout.depth() - ring.layout.splits());
     // A row in the format of a later version is not corrupt.
-    let is_intact: fn(&Bytes) -> bool =
-        |stored| !Object::decode(stored).is_err_and(DecodeError::is_corruption);
+    let is_intact: fn(gramme_storage::Row) -> bool =
+        |row| !disk::stored_object(row).decode().is_err_and(DecodeError::is_corruption);
     let options = storage_options(config);
     let buffer_bytes = budget.buffer;
     let checkpoint_bytes = budget.buffer / 4;

@@ -8,7 +8,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, Weak};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use futures_util::future::OptionFuture;
@@ -29,7 +29,7 @@ use super::peers::PeerSnapshot;
 use super::read_queue::{ReadQueue, ReadSlot};
 use super::readers::{ReadHandle, ReadJob};
 use super::request_queue::{QueuedRequest, Reply};
-use super::scripts::ScriptCompletion;
+use super::scripts;
 use super::slow_requests::Subject;
 use super::watchdog::{StepLabel, Watchdog};
 use crate::access::{Authorizer, NativePeer};
@@ -509,12 +509,7 @@ impl Worker {
             Effect::IndexDamaged(index) => {
                 tracing::error!(%index, "an index does not match the stored objects; building it again on this node");
             }
-            Effect::RunScripts(job) => {
-                let completion = ScriptCompletion::new(&job, self.queues[shard].clone());
-                if let Some(runner) = self.shared.script_runner.get().and_then(Weak::upgrade) {
-                    runner.submit(*job, completion);
-                }
-            }
+            Effect::RunScripts(job) => scripts::submit(&self.shared, *job, self.queues[shard].clone()),
             Effect::Commit { shard, changes, version, sync, .. } => {
                 self.disk.commit(shard, changes, version, sync);
             }

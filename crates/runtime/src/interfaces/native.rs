@@ -204,6 +204,17 @@ pub(crate) fn result_bytes(message: &ClientMessage) -> Option<usize> {
     }
 }
 
+/// Returns the size of the collections that [`to_reply`] may have to merge, in bytes.
+pub(crate) fn collection_bytes(response: &Response) -> usize {
+    match response {
+        Response::Get(Ok(found)) => found.object.collection_bytes(),
+        Response::IndexQuery(Ok(page)) => {
+            page.items.iter().flat_map(|item| &item.value).map(|found| found.object.collection_bytes()).sum()
+        }
+        _ => 0,
+    }
+}
+
 /// Converts a response to a native protocol reply. Returns `None` for responses that native clients cannot
 /// request.
 pub(crate) fn to_reply(ring: u64, response: Response) -> Option<ClientMessage> {

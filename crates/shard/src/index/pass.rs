@@ -9,11 +9,10 @@
 
 use std::collections::BTreeSet;
 
-use bytes::Bytes;
 use gramme_api::{HashedKey, ScanBound};
 use gramme_base::{debug_panic, planted};
 use gramme_index::stored_rows;
-use gramme_object::{Key, Object};
+use gramme_object::{Key, StoredObject};
 use gramme_step::{
     BatchOp, DurabilityLevel, IndexRead, IndexRow, Instant, LoadFailed, ScanPage, ScanRange, ScanWaiter,
     ShardEvent, StepContext, WriteWaiter,
@@ -248,7 +247,7 @@ impl ShardIndexes {
         &self,
         pass: &Pass,
         key: &Key,
-        stored: &Bytes,
+        stored: &StoredObject,
     ) -> Result<Vec<(u64, gramme_index::KeyRows)>, LoadFailed> {
         let builds = self.builds_of(key).iter().filter(|build| pass.includes(build.number));
         let (numbers, indexes): (Vec<_>, Vec<_>) = builds.map(|build| (build.number, &*build.index)).unzip();
@@ -256,7 +255,7 @@ impl ShardIndexes {
             return Ok(Vec::new());
         }
         // The scrub reports a corrupt object, and the repair starts new builds.
-        let object = Object::decode(stored).map_err(|_| LoadFailed)?;
+        let object = stored.decode().map_err(|_| LoadFailed)?;
         Ok(numbers.into_iter().zip(stored_rows(&indexes, key, &object)).collect())
     }
 

@@ -20,9 +20,13 @@
 //! only when an operation finds a durable value in it. Until then it is in a small tier of its own, which serves a read that
 //! closely follows the first write.
 //!
+//! A collection that is too large for probation uses the [`pool`] that all shards share.
+//!
 //! A decoded object is much larger than a small row. The working set therefore *packs* such a row into one buffer with its
 //! key, and keeps only the most recently decoded objects. Large rows stay decoded, because decoding validates every member
 //! of a collection. In both forms, the object's values point into the encoding.
+
+mod pool;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -152,7 +156,7 @@ impl Row {
     fn stored(&self) -> &[u8] {
         match self {
             Self::Packed { buffer, key_len, .. } => &buffer[*key_len as usize..],
-            Self::Unpacked(row) => &row.cached.stored,
+            Self::Unpacked(row) => row.cached.stored.head(),
         }
     }
 
@@ -175,7 +179,7 @@ impl Row {
             Self::Unpacked(row) if can_pack(&row.hashed_key, &row.cached) => {
                 let key = row.hashed_key.key.as_bytes();
                 let key_len = key.len() as u32;
-                let buffer = Bytes::from([&key[..], &row.cached.stored[..]].concat());
+                let buffer = Bytes::from([&key[..], &row.cached.stored.head()[..]].concat());
                 *self = Self::Packed { buffer, key_len, decoded: None };
             }
             Self::Unpacked(row) => {
@@ -195,6 +199,8 @@ enum Tier {
     New,
     Probation,
     Protected,
+    /// The entry counts toward the [`pool`] instead of the shard's limit.
+    Pooled,
 }
 
 impl Tier {
@@ -203,6 +209,7 @@ impl Tier {
         match self {
             Self::New => MAX_NEW_BYTES.min(max_bytes / PROBATION_DIVISOR),
             Self::Probation | Self::Protected => max_bytes,
+            Self::Pooled => u64::MAX,
         }
     }
 }
@@ -294,7 +301,8 @@ struct WorkingSet {
     /// The packed rows that were decoded, oldest first.
     decoded: VecDeque<EntryId>,
     /// The queue of each [`Tier`]. Together, they have each entry once.
-    queues: [Queue; 3],
+    queues: [Queue; 4],
+    pool: pool::PoolState,
     ghosts: Ghosts,
     next_turn: u64,
 }
@@ -307,13 +315,16 @@ impl WorkingSet {
             attached: VecDeque::new(),
             decoded: VecDeque::new(),
             queues: Default::default(),
+            pool: pool::PoolState::default(),
             ghosts: Ghosts::default(),
             next_turn: 0,
         }
     }
 
+    /// Returns the memory that counts toward the shard's limit.
     fn bytes(&self) -> u64 {
-        self.queues.iter().map(|queue| queue.bytes).sum()
+        let [new, probation, protected, _] = &self.queues;
+        new.bytes + probation.bytes + protected.bytes
     }
 
     fn len(&self) -> usize {
@@ -342,7 +353,7 @@ impl WorkingSet {
         if let Row::Packed { buffer, key_len, decoded } = &mut entry.row
             && decoded.is_none()
         {
-            *decoded = decode_cached(buffer.slice(*key_len as usize..)).ok().map(Box::new);
+            *decoded = decode_cached(buffer.slice(*key_len as usize..).into()).ok().map(Box::new);
             self.decoded.push_back(id);
         }
         let Some(usage) = entry.row.decoded().map(|cached| Usage::new(cached, is_foreground)) else {
@@ -355,7 +366,10 @@ impl WorkingSet {
             && usage == Usage::FoundValue
             && let Some(entry) = self.remove(id)
         {
-            self.enqueue(id, entry.row, self.admission_tier(id), entry.bytes);
+            let is_pooled =
+                entry.row.decoded().is_some_and(|cached| self.pool.admits(&cached.object, entry.bytes));
+            let tier = if is_pooled { Tier::Pooled } else { self.admission_tier(id) };
+            self.enqueue(id, entry.row, tier, entry.bytes);
         }
         true
     }
@@ -385,7 +399,14 @@ impl WorkingSet {
         let tier = match (usage, current) {
             (Usage::Background, _) if cached.stored.is_empty() => None,
             (Usage::FoundNoValue, None) => Some(Tier::New),
-            (Usage::FoundValue, None | Some(Tier::New)) => Some(self.admission_tier(id)),
+            (Usage::FoundValue, _) | (_, Some(Tier::Probation | Tier::Protected | Tier::Pooled))
+                if self.pool.admits(&cached.object, bytes) =>
+            {
+                Some(Tier::Pooled)
+            }
+            (Usage::FoundValue, None | Some(Tier::New)) | (_, Some(Tier::Pooled)) => {
+                Some(self.admission_tier(id))
+            }
             _ => current,
         };
         let Some(tier) = tier.filter(|tier| u64::from(bytes) <= tier.limit(max_bytes)) else {
@@ -460,7 +481,7 @@ impl WorkingSet {
     }
 
     fn tier_to_shrink(&self, max_bytes: u64) -> Option<Tier> {
-        let [new, probation, _] = &self.queues;
+        let [new, probation, ..] = &self.queues;
         if new.bytes > Tier::New.limit(max_bytes) {
             return Some(Tier::New);
         }
@@ -499,6 +520,8 @@ pub(super) struct ObjectCache {
     queued: usize,
     queued_writes: usize,
     queued_bytes: u64,
+    /// The sum of [`pinned_bytes_of`] over `pending`.
+    pinned_bytes: u64,
     next_load: u64,
     /// The keys that were loaded or became durable in this step.
     unsettled: Vec<HashedKey>,
@@ -514,6 +537,7 @@ impl ObjectCache {
             queued: 0,
             queued_writes: 0,
             queued_bytes: 0,
+            pinned_bytes: 0,
             next_load: 0,
             unsettled: Vec::new(),
         }
@@ -521,7 +545,12 @@ impl ObjectCache {
 
     /// Returns the estimated memory of the working set, in bytes.
     pub(super) fn bytes(&self) -> u64 {
-        self.working_set.bytes()
+        self.working_set.bytes() + self.working_set.pooled_bytes()
+    }
+
+    /// Returns the size by which the collections with staged writes exceed the working set, in bytes.
+    pub(super) fn excess_pinned_bytes(&self) -> u64 {
+        self.pinned_bytes.saturating_sub(self.bytes())
     }
 
     /// Returns the number of operations that are waiting for a row to be loaded.
@@ -625,10 +654,10 @@ impl ObjectCache {
         self.working_set.open(hashed_key, false);
     }
 
-    /// Returns the newest encoding of any cached key.
+    /// Returns the newest [head](gramme_object::StoredObject::head) of any cached key.
     pub(super) fn stored(&self, hashed_key: &HashedKey) -> Option<&[u8]> {
         match self.pending.get(hashed_key) {
-            Some(PendingEntry::Loaded { cached, .. }) => Some(&cached.stored[..]),
+            Some(PendingEntry::Loaded { cached, .. }) => Some(&cached.stored.head()[..]),
             Some(PendingEntry::Loading { .. }) => None,
             None => self.working_set.row(hashed_key).map(Row::stored),
         }
@@ -651,16 +680,22 @@ impl ObjectCache {
             Some(PendingEntry::Loaded { usage, .. }) if !cached.stored.is_empty() => *usage,
             _ => Usage::Background,
         };
+        self.pinned_bytes += pinned_bytes_of(&cached);
         let replaced = self.pending.insert(hashed_key.clone(), PendingEntry::Loaded { cached, usage });
         debug_assert!(!matches!(replaced, Some(PendingEntry::Loading { .. })), "the key is being loaded");
+        if let Some(PendingEntry::Loaded { cached, .. }) = &replaced {
+            self.pinned_bytes -= pinned_bytes_of(cached);
+        }
     }
 
     /// Makes a key's entry evictable once write batch `sequence` is durable, unless a later write to the key is
     /// still pending.
     pub(super) fn mark_durable(&mut self, hashed_key: HashedKey, sequence: BatchSeq) {
         if let Some(PendingEntry::Loaded { cached, .. }) = self.pending.get_mut(&hashed_key)
-            && cached.staged.take_if(|(staged, _)| *staged <= sequence).is_some()
+            && cached.staged.is_some_and(|(staged, _)| staged <= sequence)
         {
+            self.pinned_bytes -= pinned_bytes_of(cached);
+            cached.staged = None;
             self.unsettled.push(hashed_key);
         }
     }
@@ -670,7 +705,8 @@ impl ObjectCache {
     /// This is called at the end of a step, so an object that is loaded during a step stays cached for the
     /// rest of it.
     pub(super) fn evict(&mut self, max_bytes: u64) {
-        let max_bytes = max_bytes.max(self.bytes().saturating_sub(MAX_SHRINK_BYTES));
+        let max_bytes = max_bytes.saturating_sub(self.working_set.pool.contribution_bytes);
+        let max_bytes = max_bytes.max(self.working_set.bytes().saturating_sub(MAX_SHRINK_BYTES));
         for hashed_key in self.unsettled.drain(..) {
             if let Some(PendingEntry::Loaded { cached, .. }) = self.pending.get(&hashed_key)
                 && cached.staged.is_none()
@@ -690,13 +726,21 @@ impl ObjectCache {
 
     fn check_invariants(&self) {
         debug_assert!(self.loads.len() <= self.queued, "a load has no waiting operation");
+        debug_assert!(!self.pending.is_empty() || self.pinned_bytes == 0);
         debug_assert!(self.queued_writes <= self.queued);
         debug_assert!(self.queued_writes > 0 || self.queued_bytes == 0);
     }
 }
 
+/// Returns the size of a collection that a staged write keeps in memory, although its batch has only the new layers.
+fn pinned_bytes_of(cached: &CachedObject) -> u64 {
+    if cached.stored.has_layers() && cached.staged.is_some() { cached.stored.len() as u64 } else { 0 }
+}
+
 fn can_pack(hashed_key: &HashedKey, cached: &CachedObject) -> bool {
-    hashed_key.namespace == Namespace::Data && cached.stored.len() <= MAX_PACKED_BYTES
+    hashed_key.namespace == Namespace::Data
+        && !cached.stored.has_layers()
+        && cached.stored.len() <= MAX_PACKED_BYTES
 }
 
 /// Estimates the memory of an entry after [`Row::reallocate`], in bytes.
@@ -719,15 +763,19 @@ fn memory_of(hashed_key: &HashedKey, cached: &CachedObject) -> u32 {
 ///
 /// A value that was received keeps its whole message in memory, and one that was encoded here exists twice.
 fn detach(cached: &mut CachedObject) {
-    let encoding = cached.stored.as_ptr_range();
+    // A head and its layers have their own buffers from the start.
+    if cached.stored.has_layers() {
+        return;
+    }
+    let encoding = cached.stored.head().as_ptr_range();
     let mut values = cached.object.siblings().iter().filter_map(|(_, sibling)| sibling.content.as_ref());
     // If the values are elsewhere, the object was not decoded from these bytes, but encoded into a new buffer.
     let has_own_buffer = cached.stored.len() >= LARGE_OBJECT_BYTES
         && values.next().is_some_and(|value| !encoding.contains(&value.as_bytes().as_ptr()));
     if !has_own_buffer {
-        cached.stored = Bytes::copy_from_slice(&cached.stored);
+        cached.stored = Bytes::copy_from_slice(cached.stored.head()).into();
     }
-    cached.object = Arc::new(cached.object.sharing(&cached.stored));
+    cached.object = Arc::new(cached.object.sharing(cached.stored.head()));
 }
 
 #[cfg(test)]
@@ -739,13 +787,13 @@ mod tests {
 
     use super::*;
 
-    fn hashed_key(number: u64) -> HashedKey {
+    pub(super) fn hashed_key(number: u64) -> HashedKey {
         let key = Key::new("default", "b", format!("{number:06}")).expect("valid parts");
         let partition = PartitionId { prefix: 0, depth: 0 };
         HashedKey { namespace: Namespace::Data, partition, hash: KeyHash(number), key }
     }
 
-    fn cached(bytes: usize) -> CachedObject {
+    pub(super) fn cached(bytes: usize) -> CachedObject {
         let sibling = Sibling {
             timestamp: Timestamp::from_millis(1),
             write_id: 1,
@@ -757,7 +805,7 @@ mod tests {
         CachedObject::from_object(Object::from_write(&Context::new(), Dot::new(Actor(1), 1), sibling))
     }
 
-    fn staged(cached: CachedObject, sequence: u64) -> CachedObject {
+    pub(super) fn staged(cached: CachedObject, sequence: u64) -> CachedObject {
         CachedObject { staged: Some((BatchSeq(sequence), DurabilityLevel::Synced)), ..cached }
     }
 
@@ -776,7 +824,7 @@ mod tests {
         cache
     }
 
-    fn use_key(cache: &mut ObjectCache, number: u64) {
+    pub(super) fn use_key(cache: &mut ObjectCache, number: u64) {
         let operation = KeyOp::Coordinate(RequestId(0));
         assert!(
             cache.get_or_queue(Instant(0), &hashed_key(number), operation).is_ok(),
@@ -874,7 +922,7 @@ mod tests {
     fn entry_that_outlives_neighbors_leaves_its_allocation() {
         let mut cache = filled(1_000);
         read(&mut cache, 0..1);
-        let before = cache.cached(&hashed_key(0)).expect("an entry").stored.clone();
+        let before = cache.cached(&hashed_key(0)).expect("an entry").stored.encoded();
         read(&mut cache, 1_000..1_001);
         assert!(before.is_unique() && !cache.is_absent(&hashed_key(0)));
     }
@@ -968,7 +1016,7 @@ mod tests {
         let mut cache = filled(100);
         let new = cached(10);
         cache.stage(&hashed_key(0), staged(new.clone(), 1));
-        assert_eq!(cache.stored(&hashed_key(0)), Some(&new.stored[..]));
+        assert_eq!(cache.stored(&hashed_key(0)), Some(&new.stored.head()[..]));
         cache.mark_durable(hashed_key(0), BatchSeq(1));
         read(&mut cache, 100..200);
         use_key(&mut cache, 0);
@@ -995,11 +1043,11 @@ mod tests {
     fn working_set_does_not_retain_message() {
         for bytes in [10, LARGE_OBJECT_BYTES] {
             let name = hashed_key(1);
-            let encoded = cached(bytes).stored;
+            let encoded = cached(bytes).stored.encoded();
             let message = Bytes::from([&name.key.as_bytes()[..], &encoded[..]].concat());
             let key_bytes = name.key.as_bytes().len();
             let key = Key::from_bytes(message.slice(..key_bytes)).expect("a key");
-            let received = decode_cached(message.slice(key_bytes..)).expect("an object");
+            let received = decode_cached(message.slice(key_bytes..).into()).expect("an object");
             let mut cache = ObjectCache::new(1);
             cache.insert(&HashedKey { key, ..name }, received, true);
             use_other_keys(&mut cache);
@@ -1011,9 +1059,11 @@ mod tests {
     #[test]
     fn large_object_keeps_own_encoding_as_only_copy() {
         let mut object = cached(LARGE_OBJECT_BYTES);
-        let encoding = object.stored.as_ptr_range();
+        let encoding = object.stored.head().as_ptr_range();
         detach(&mut object);
         let value = object.object.siblings()[0].1.content.as_ref().expect("a value");
-        assert!(object.stored.as_ptr_range() == encoding && encoding.contains(&value.as_bytes().as_ptr()));
+        assert!(
+            object.stored.head().as_ptr_range() == encoding && encoding.contains(&value.as_bytes().as_ptr())
+        );
     }
 }

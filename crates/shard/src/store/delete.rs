@@ -8,11 +8,11 @@ use bytes::Bytes;
 use gramme_api::{GcBlocker, HashedKey, Namespace};
 use gramme_base::{debug_panic, planted};
 use gramme_merkle::Digest;
-use gramme_object::Object;
+use gramme_object::{Object, StoredObject};
 use gramme_ring::{NodeId, PartitionId};
 use gramme_step::{
-    BatchOp, CachedObject, CommitWaiter, DurabilityLevel, KeyOp, NewDots, RowSummary, StagedUpdate,
-    StepContext, Superseded, WriteWaiter, done_status,
+    BatchOp, CachedObject, CommitWaiter, DurabilityLevel, KeyOp, NewDots, Rejection, RowSummary,
+    StagedUpdate, StepContext, WriteWaiter, done_status,
 };
 use gramme_vclock::{Dot, SeenSet};
 use gramme_wire::peer::{PartitionBallots, Priority, ReplicaStatus};
@@ -33,22 +33,17 @@ pub type ChangeMarker = Option<(u64, u64)>;
 
 impl ShardStore {
     /// Deletes a hint that was durably delivered, unless it has changed since it was sent.
-    pub fn delete_hint(&mut self, cx: &mut StepContext, hashed_key: &HashedKey, stored: Bytes) {
-        self.submit(cx, hashed_key, KeyOp::DeleteHint(stored));
+    pub fn delete_hint(&mut self, cx: &mut StepContext, hashed_key: &HashedKey, sent: &StoredObject) {
+        self.submit(cx, hashed_key, KeyOp::DeleteHint(sent.head().clone()));
     }
 
-    pub(super) fn delete_hint_loaded(
-        &mut self,
-        cx: &mut StepContext,
-        hashed_key: &HashedKey,
-        stored: &Bytes,
-    ) {
+    pub(super) fn delete_hint_loaded(&mut self, cx: &mut StepContext, hashed_key: &HashedKey, head: &Bytes) {
         let (Some(old), Namespace::Hints(target)) =
             (self.cache.cached(hashed_key).cloned(), hashed_key.namespace)
         else {
             return debug_panic!("the row to delete must be a loaded hint");
         };
-        if old.stored.is_empty() || old.stored != *stored {
+        if old.stored.is_empty() || old.stored.head() != head {
             return;
         }
         let entries = (old.row_summary(&hashed_key.key), RowSummary::default());
@@ -73,7 +68,7 @@ impl ShardStore {
         let level = old.staged.map_or(min_level(hashed_key), |(_, staged)| staged);
         let sequence = cx.commit(changes, level, Priority::Background);
         let object = Arc::new(Object::new());
-        let stored = Bytes::new();
+        let stored = StoredObject::default();
         let cached = CachedObject { object, stored, digest: None, staged: Some((sequence, level)) };
         self.cache.stage(hashed_key, cached);
         cx.commits.wait(sequence, level, CommitWaiter::CacheEntry(hashed_key.clone(), sequence));
@@ -147,13 +142,15 @@ impl ShardStore {
         let object = old.object.filter_versions(|dot| !dots.contains(dot));
         cx.stats.superseded_versions_dropped +=
             (old.object.versions().len() - object.versions().len()) as u64;
-        let stored = object.encode().into();
         let new_dots = self.mark_seen(hashed_key, &object, &writer).unwrap_or_default();
         let object = Arc::new(object);
         let priority = Priority::Background;
-        let sequence =
-            self.stage(cx, hashed_key, StagedUpdate { old: &old, object, stored, new_dots, level, priority });
-        cx.notify_when_durable(sequence, level, writer, done_status(level), Superseded::default());
+        let sequence = self.stage(
+            cx,
+            hashed_key,
+            StagedUpdate { old: &old, object, encoded: None, new_dots, level, priority },
+        );
+        cx.notify_when_durable(sequence, level, writer, done_status(level), Rejection::None);
     }
 
     // Seen-sets and tombstone GC.
@@ -440,14 +437,13 @@ impl ShardStore {
         object: Object,
     ) {
         if !object.is_empty() {
-            let stored = object.encode().into();
             let new_dots = self.mark_seen(hashed_key, &object, &WriteWaiter::None).unwrap_or_default();
             let object = Arc::new(object);
             let level = DurabilityLevel::Written;
             self.stage(
                 cx,
                 hashed_key,
-                StagedUpdate { old, object, stored, new_dots, level, priority: Priority::Background },
+                StagedUpdate { old, object, encoded: None, new_dots, level, priority: Priority::Background },
             );
             return;
         }

@@ -25,7 +25,7 @@ use gramme_base::{DecodeError, planted};
 use gramme_object::Object;
 use gramme_ring::{NodeId, PartitionId};
 use gramme_step::{
-    BatchOp, CachedObject, LoadFailed, MetaRecords, ReadWaiter, RecordKind, RowSummary, StepContext,
+    BatchOp, CachedObject, Limits, LoadFailed, MetaRecords, ReadWaiter, RecordKind, RowSummary, StepContext,
 };
 use gramme_vclock::{Actor, Dot};
 
@@ -139,6 +139,7 @@ impl Hints {
         &mut self,
         read: u64,
         result: Result<CachedObject, LoadFailed>,
+        limits: &Limits,
     ) -> Option<CompletedRead> {
         let pending = self.reads.get_mut(&read)?;
         pending.remaining -= 1;
@@ -148,7 +149,9 @@ impl Hints {
             (Ok(Some(before)), Ok(cached)) => {
                 let mut object = (*before.object).clone();
                 object.merge(&cached.object);
-                Ok(Some(CachedObject::from_object(object)))
+                // Usually one of the hints is absent, and the result shares the memory of the other.
+                let larger = std::cmp::max_by_key(before, cached, |hint| hint.stored.len());
+                Ok(Some(larger.replaced_by(object.into(), None, limits)))
             }
             (Err(LoadFailed), _) | (_, Err(LoadFailed)) => Err(LoadFailed),
         };

@@ -11,10 +11,11 @@ use std::sync::Arc;
 use bytes::Bytes;
 use gramme_api::{HashedKey, Namespace, digest_of};
 use gramme_base::{debug_panic, planted};
-use gramme_object::{IncomingObject, Object, Sibling, WholeObject, limits};
+use gramme_object::{IncomingObject, Object, OutgoingObject, Sibling, WholeObject, limits};
+use gramme_ring::NodeId;
 use gramme_step::{
-    BatchOp, BatchSeq, CachedObject, CommitWaiter, DurabilityLevel, KeyOp, NewDots, RowSummary, StagedUpdate,
-    StepContext, Superseded, WriteOptions, WriteWaiter, done_status,
+    BatchOp, BatchSeq, CachedObject, CommitWaiter, DurabilityLevel, KeyOp, NewDots, Rejection, RowSummary,
+    SpaceUse, StagedUpdate, StepContext, WriteOptions, WriteWaiter, done_status,
 };
 use gramme_vclock::Dot;
 use gramme_wire::peer::{Priority, ReplicaStatus};
@@ -27,7 +28,7 @@ pub(super) fn min_level(hashed_key: &HashedKey) -> DurabilityLevel {
     if hashed_key.key.is_strict() { DurabilityLevel::Synced } else { DurabilityLevel::Written }
 }
 
-/// An incoming object after the replica has supplied its bases and removed its superseded versions.
+/// An incoming object after the replica has supplied its withheld layers and removed its superseded versions.
 struct Accepted {
     object: Object,
     /// The received bytes, if they are still the encoding of `object`.
@@ -35,6 +36,15 @@ struct Accepted {
     superseded: Vec<Dot>,
     /// Whether the key had versions, and none of those that the merge can remove needs a tombstone.
     has_ended: bool,
+}
+
+/// The withheld layers that a replica lacks, and lower bounds of the space that the merge needs with them.
+struct MissingLayers {
+    dots: Vec<Dot>,
+    /// The size of the incoming object with these layers.
+    resent_bytes: usize,
+    /// The size of the key's values after the merge.
+    merged_bytes: usize,
 }
 
 impl Accepted {
@@ -70,12 +80,13 @@ impl ShardStore {
     /// Submits the result of a put that this node coordinates to storage, and notifies the writer once it is
     /// durable; the key must be cached.
     ///
-    /// `new` includes the encoded object, whose bytes are also sent to the other replicas.
+    /// `encoded` is the encoding of `object`, if that was also sent to the other replicas.
     pub fn stage_put(
         &mut self,
         cx: &mut StepContext,
         hashed_key: &HashedKey,
-        new: CachedObject,
+        object: Arc<Object>,
+        encoded: Option<Bytes>,
         write_options: WriteOptions,
     ) {
         let WriteOptions { writer, level, priority } = write_options;
@@ -83,13 +94,15 @@ impl ShardStore {
             debug_panic!("staged a put on a key that is not loaded");
             return cx.notify(writer, ReplicaStatus::DiskError);
         };
-        let CachedObject { object, stored, .. } = new;
         let Some(new_dots) = self.mark_seen(hashed_key, &object, &writer) else {
             return cx.notify(writer, ReplicaStatus::NotOwner);
         };
-        let sequence =
-            self.stage(cx, hashed_key, StagedUpdate { old: &old, object, stored, new_dots, level, priority });
-        cx.notify_when_durable(sequence, level, writer, done_status(level), Superseded::default());
+        let sequence = self.stage(
+            cx,
+            hashed_key,
+            StagedUpdate { old: &old, object, encoded, new_dots, level, priority },
+        );
+        cx.notify_when_durable(sequence, level, writer, done_status(level), Rejection::None);
     }
 
     pub(super) fn merge_loaded(
@@ -107,7 +120,7 @@ impl ShardStore {
             debug_panic!("merged into a key that is not loaded");
             return cx.notify(writer, ReplicaStatus::DiskError);
         };
-        if priority == Priority::Foreground && cx.commits.is_over_hard_limit(&cx.limits) {
+        if priority == Priority::Foreground && !self.can_stage(cx, &old) {
             return cx.notify(writer, ReplicaStatus::Overloaded);
         }
         if let WriteWaiter::Peer { dot: Some(dot), .. } = writer
@@ -116,34 +129,71 @@ impl ShardStore {
             // Checked this late because the actor may have been retired while the key was loading.
             return cx.notify(writer, ReplicaStatus::ActorRetired);
         }
-        let Some(accepted) = self.accept(hashed_key, &old, incoming) else {
-            return cx.notify(writer, ReplicaStatus::MissingBase);
+        let accepted = match self.accept(hashed_key, &old, incoming) {
+            Ok(accepted) => accepted,
+            Err(missing) => return self.request_layers(cx, hashed_key, &old.object, missing, writer),
         };
         cx.stats.superseded_versions_rejected += accepted.superseded.len() as u64;
         self.stage_merge(cx, hashed_key, &old, accepted, WriteOptions { writer, level, priority });
     }
 
-    /// Completes an incoming object and removes its superseded versions. Returns `None` if a base is missing.
+    /// Asks the writer for missing layers, unless they cannot be stored. Every write to the key would then transfer them.
+    fn request_layers(
+        &self,
+        cx: &mut StepContext,
+        hashed_key: &HashedKey,
+        old: &Object,
+        missing: MissingLayers,
+        writer: WriteWaiter,
+    ) {
+        let MissingLayers { dots, resent_bytes, merged_bytes } = missing;
+        if let Namespace::Hints(target) = hashed_key.namespace
+            && self.exceeds_hint_limit(cx, target, resent_bytes as u64)
+        {
+            cx.stats.hints_over_limit += 1;
+            return cx.notify(writer, ReplicaStatus::HintsFull);
+        }
+        // Recovery space is taken only when the layers arrive.
+        if !cx.has_disk_space_for(SpaceUse::at_least(old, merged_bytes))
+            && !self.take_recovery_space(cx, hashed_key, 0)
+        {
+            return cx.notify(writer, ReplicaStatus::DiskFull);
+        }
+        cx.notify_with(writer, ReplicaStatus::MissingLayers, Rejection::MissingLayers(dots));
+    }
+
+    /// Returns `true` if `bytes` more would exceed the limit of the hints for `target`.
+    pub(crate) fn exceeds_hint_limit(&self, cx: &StepContext, target: NodeId, bytes: u64) -> bool {
+        self.hint_backlogs().get(&target).map_or(0, |backlog| backlog.bytes) + bytes > cx.limits.hint_bytes
+    }
+
+    /// Completes an incoming object and removes its superseded versions.
     fn accept(
         &self,
         hashed_key: &HashedKey,
         old: &CachedObject,
         incoming: IncomingObject,
-    ) -> Option<Accepted> {
+    ) -> Result<Accepted, MissingLayers> {
+        let mut superseded = Vec::new();
         let (mut object, received) = match incoming {
             IncomingObject::Whole(WholeObject { object, stored }) => (object, Some(stored)),
-            IncomingObject::WithoutBases(partial) => {
+            IncomingObject::WithoutLayers(partial) => {
                 let is_superseded = |dot| self.is_superseded(hashed_key, &old.object, dot, false);
-                (partial.complete(&old.object, is_superseded)?, None)
+                superseded.extend(partial.withheld().filter(|dot| is_superseded(*dot)));
+                let resent_bytes =
+                    partial.size_with(|dot| !superseded.contains(&dot) && !old.object.has_received(dot));
+                let merged_bytes = partial.value_bytes(|dot| !is_superseded(dot));
+                let completed = partial.complete(&old.object, is_superseded);
+                (completed.map_err(|dots| MissingLayers { dots, resent_bytes, merged_bytes })?, None)
             }
         };
         let is_superseded = self.superseded_filter(hashed_key, &old.object, &object);
         let owned = self.owned(hashed_key.partition).filter(|_| hashed_key.namespace == Namespace::Data);
         let versions = if old.stored.is_empty() { object.versions() } else { old.object.versions() };
         let mut has_ended = owned.is_some()
+            && superseded.is_empty()
             && !versions.is_empty()
             && old.object.siblings().iter().all(|(_, sibling)| sibling.needs_no_tombstone());
-        let mut superseded = Vec::new();
         object.versions_mut().retain(|dot, sibling| {
             let is_superseded = is_superseded(dot);
             if is_superseded {
@@ -152,7 +202,7 @@ impl ShardStore {
             }
             !is_superseded
         });
-        Some(Accepted { object, received: received.filter(|_| superseded.is_empty()), superseded, has_ended })
+        Ok(Accepted { object, received: received.filter(|_| superseded.is_empty()), superseded, has_ended })
     }
 
     /// Returns `incoming` if merging it into `old` stores it exactly as it was received, and has no other effect.
@@ -163,7 +213,7 @@ impl ShardStore {
         old: &CachedObject,
         incoming: IncomingObject,
     ) -> Option<Object> {
-        let accepted = self.accept(hashed_key, old, incoming)?;
+        let accepted = self.accept(hashed_key, old, incoming).ok()?;
         let is_verbatim = !hashed_key.key.is_strict()
             && accepted.received.as_ref()?.len() as u64 <= limits::MAX_STORED_OBJECT_BYTES
             && !accepted.object.versions().is_empty()
@@ -226,26 +276,36 @@ impl ShardStore {
         let Accepted { object, received, superseded, has_ended } = accepted;
         let new = merged.as_ref().unwrap_or(&object);
         let is_same = *new == *old.object;
-        let stored = match received {
-            _ if is_same => old.stored.clone(),
-            Some(received) if merged.is_none() => received,
-            _ => new.encode().into(),
-        };
+        let encoded = received.filter(|_| merged.is_none());
+        let bytes = encoded.as_ref().map_or_else(|| new.encoded_len(), Bytes::len);
         let is_all_superseded = !superseded.is_empty() && object.versions().is_empty();
         let status = if is_all_superseded { ReplicaStatus::Superseded } else { done_status(level) };
         // The sender drops any version that is reported as superseded, so the superseding version must be
         // synced here first.
-        let (level, superseded) = match superseded.is_empty() {
-            true => (level, Superseded::default()),
-            false => (DurabilityLevel::Synced, Superseded { dots: superseded, object: stored.clone() }),
+        let (level, rejection) = match superseded.is_empty() {
+            true => (level, Rejection::None),
+            false => {
+                // Only the sender of a repair drops versions.
+                let object = match writer {
+                    WriteWaiter::Peer { dot: None, .. } => {
+                        match OutgoingObject::without_layers(new, 0, |dot| object.has_received(dot)) {
+                            Some(partial) => partial.bytes(),
+                            None if is_same => old.stored.encoded(),
+                            None => new.encode().into(),
+                        }
+                    }
+                    _ => Bytes::new(),
+                };
+                (DurabilityLevel::Synced, Rejection::Superseded { dots: superseded, object })
+            }
         };
-        if stored.len() as u64 > limits::MAX_STORED_OBJECT_BYTES && stored.len() > old.stored.len() {
+        if bytes as u64 > limits::MAX_STORED_OBJECT_BYTES && bytes > old.stored.len() {
             cx.stats.repairs_too_large += 1;
             return cx.notify(writer, ReplicaStatus::TooLarge);
         }
         if !is_same
             && !cx.has_disk_space_to_replace(&old.object, new)
-            && !self.take_recovery_space(cx, hashed_key, stored.len())
+            && !self.take_recovery_space(cx, hashed_key, bytes)
         {
             return cx.notify(writer, ReplicaStatus::DiskFull);
         }
@@ -267,9 +327,9 @@ impl ShardStore {
             }
         } else {
             let object = Arc::new(merged.unwrap_or(object));
-            self.stage(cx, hashed_key, StagedUpdate { old, object, stored, new_dots, level, priority })
+            self.stage(cx, hashed_key, StagedUpdate { old, object, encoded, new_dots, level, priority })
         };
-        cx.notify_when_durable(sequence, level, writer, status, superseded);
+        cx.notify_when_durable(sequence, level, writer, status, rejection);
     }
 
     /// Adds an object's dots to the partition's set of seen writes, and returns the new ones.
@@ -363,7 +423,12 @@ impl ShardStore {
             old.row_summary(&hashed_key.key),
             RowSummary { digest: Some(digest), bytes: stored.len() as u64 },
         );
-        changes.push(BatchOp::Object { hashed_key: hashed_key.clone(), digest, object: stored.clone() });
+        changes.push(BatchOp::Object {
+            hashed_key: hashed_key.clone(),
+            digest,
+            object: stored.clone(),
+            old_layers: old.stored.layer_ids(),
+        });
         match hashed_key.namespace {
             Namespace::Hints(target) => {
                 cx.stats.hints_stored += 1;
@@ -395,9 +460,9 @@ impl ShardStore {
         hashed_key: &HashedKey,
         update: StagedUpdate<'_>,
     ) -> BatchSeq {
-        let StagedUpdate { old, object, stored, new_dots, level, priority } = update;
+        let StagedUpdate { old, object, encoded, new_dots, level, priority } = update;
         let digest = digest_of(&hashed_key.key, &object);
-        let new = CachedObject { object, stored, digest: Some(digest), staged: None };
+        let new = CachedObject { digest: Some(digest), ..old.replaced_by(object, encoded, &cx.limits) };
         let mut changes = Vec::with_capacity(3);
         if let Some(leaf) = self.apply_change(cx, hashed_key, old, &new, &mut changes) {
             changes.push(leaf);

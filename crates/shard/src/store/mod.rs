@@ -30,11 +30,10 @@ mod watched;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use bytes::Bytes;
 use gramme_api::{HashedKey, HintBacklog, Namespace, leaf_bits};
 use gramme_base::{debug_panic, planted};
 use gramme_merkle::Leaf;
-use gramme_object::Object;
+use gramme_object::{Object, StoredObject};
 use gramme_quorum::ActorEpoch;
 use gramme_ring::{KeyHash, Layout, NodeId, PartitionId};
 use gramme_step::{
@@ -264,6 +263,18 @@ impl ShardStore {
     pub fn is_full(&self, cx: &StepContext, priority: Priority) -> bool {
         let (writes, bytes) = self.cache.queued_writes();
         cx.commits.is_full(&cx.limits, priority, writes, bytes)
+            || priority == Priority::Background && self.is_over_pin_limit(cx)
+    }
+
+    /// Returns `true` if there is enough memory to stage a foreground write to a key whose state is `old`.
+    pub fn can_stage(&self, cx: &StepContext, old: &CachedObject) -> bool {
+        let pins_collection = old.stored.has_layers() && old.staged.is_none();
+        !(cx.commits.is_over_hard_limit(&cx.limits) || pins_collection && self.is_over_pin_limit(cx))
+    }
+
+    /// Returns `true` if staged writes keep too many collections in memory. Cached collections alone never reach the limit.
+    fn is_over_pin_limit(&self, cx: &StepContext) -> bool {
+        self.cache.excess_pinned_bytes() > 2 * cx.limits.staged_bytes.max(cx.limits.collection_bytes as u64)
     }
 
     /// Returns `true` if too many requests are waiting for a load, scan or commit to accept another.
@@ -298,7 +309,12 @@ impl ShardStore {
     // Events.
 
     /// Handles the result of loading a row, and runs or fails the operations that were waiting for it.
-    pub fn on_loaded(&mut self, cx: &mut StepContext, load: u64, result: Result<Option<Bytes>, LoadFailed>) {
+    pub fn on_loaded(
+        &mut self,
+        cx: &mut StepContext,
+        load: u64,
+        result: Result<Option<StoredObject>, LoadFailed>,
+    ) {
         let Some((hashed_key, started_at, first, others)) = self.cache.finish_load(load) else {
             return debug_panic!("a load finished twice");
         };
@@ -345,8 +361,8 @@ impl ShardStore {
                     cx.completions.push_back(Completion::Read { reader, hashed_key, result: Ok(snapshot) });
                 }
                 CommitWaiter::ReadHint(read, cached) => self.add_hint(cx, read, Ok(cached)),
-                CommitWaiter::Write(writer, status, superseded) => {
-                    cx.notify_superseded(writer, status, superseded);
+                CommitWaiter::Write(writer, status, rejection) => {
+                    cx.notify_with(writer, status, rejection);
                 }
                 CommitWaiter::CacheEntry(hashed_key, sequence) => {
                     // A scan of a key group does not wait for staged batches. If staging notified the watches, one
@@ -361,6 +377,17 @@ impl ShardStore {
                 }
             }
         }
+    }
+
+    /// Returns `true` once if the object cache has grown so much that [`Self::balance_caches`] must be called.
+    pub const fn take_cache_growth(&mut self) -> bool {
+        self.cache.take_pool_growth()
+    }
+
+    /// Makes room for large collections in the object caches of all the node's shards, from their next [`Self::end_step`].
+    pub fn balance_caches<'a>(cx: &StepContext, stores: impl Iterator<Item = &'a mut Self>) {
+        let mut caches: Vec<_> = stores.map(|store| &mut store.cache).collect();
+        ObjectCache::balance_pool(&mut caches, cx.cache_memory_bytes(), cx.now.monotonic);
     }
 
     /// Evicts unused objects that exceed the object cache's limit, after the shard has finished handling an
@@ -404,7 +431,7 @@ impl ShardStore {
     }
 
     fn add_hint(&mut self, cx: &mut StepContext, read: u64, result: Result<CachedObject, LoadFailed>) {
-        if let Some((reader, hashed_key, result)) = self.hints.add(read, result) {
+        if let Some((reader, hashed_key, result)) = self.hints.add(read, result, &cx.limits) {
             cx.completions.push_back(Completion::Read {
                 reader,
                 hashed_key,
@@ -514,7 +541,7 @@ impl ShardStore {
             KeyOp::Strict { reply_to, ballot, write } => {
                 self.vote_loaded(cx, hashed_key, reply_to, ballot, write.map(|write| *write));
             }
-            KeyOp::DeleteHint(stored) => self.delete_hint_loaded(cx, hashed_key, &stored),
+            KeyOp::DeleteHint(head) => self.delete_hint_loaded(cx, hashed_key, &head),
             KeyOp::DropSuperseded { dots, successors, writer } => {
                 self.drop_superseded_loaded(cx, hashed_key, &dots, &successors, writer);
             }
@@ -613,10 +640,10 @@ enum ReadTarget {
     HintRead(u64),
 }
 
-fn decode_cached(stored: Bytes) -> Result<CachedObject, LoadFailed> {
+fn decode_cached(stored: StoredObject) -> Result<CachedObject, LoadFailed> {
     let object = match stored.is_empty() {
         true => Object::new(),
-        false => Object::decode(&stored).map_err(|_| LoadFailed)?,
+        false => stored.decode().map_err(|_| LoadFailed)?,
     };
     Ok(CachedObject { object: Arc::new(object), stored, digest: None, staged: None })
 }

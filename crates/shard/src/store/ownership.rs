@@ -21,10 +21,9 @@
 //! seen-set. State that can only be derived by reading rows is rebuilt. In-flight requests look up the new
 //! partitions of their keys.
 
-use bytes::Bytes;
 use gramme_api::{HashedKey, is_within};
 use gramme_base::debug_panic;
-use gramme_object::Object;
+use gramme_object::StoredObject;
 use gramme_ring::{Layout, NodeId, PartitionId};
 use gramme_step::{
     BatchOp, CachedObject, DurabilityLevel, NewDots, RowSummary, ScanRange, ScanWaiter, ShardEvent,
@@ -198,8 +197,8 @@ impl ShardStore {
     }
 
     /// Deletes a scanned row of a partition that is being dropped, and so has not been written since.
-    pub fn drop_row(&mut self, cx: &mut StepContext, hashed_key: &HashedKey, stored: &Bytes) {
-        match Object::decode(stored) {
+    pub fn drop_row(&mut self, cx: &mut StepContext, hashed_key: &HashedKey, stored: &StoredObject) {
+        match stored.decode() {
             Ok(object) => self.cache_scanned(hashed_key, object, stored),
             Err(_) if self.cache.stored(hashed_key).is_none() => return self.drop_unreadable(cx, hashed_key),
             Err(_) => {}

@@ -18,7 +18,7 @@ use gramme_api::HashedKey;
 use gramme_object::{IncomingObject, Object};
 use gramme_ring::PartitionId;
 use gramme_step::{
-    BatchOp, BatchSeq, CachedObject, CommitWaiter, DurabilityLevel, NewDots, StepContext, Superseded,
+    BatchOp, BatchSeq, CachedObject, CommitWaiter, DurabilityLevel, NewDots, Rejection, StepContext,
     WriteOptions, done_status,
 };
 
@@ -90,7 +90,7 @@ impl ShardStore {
                 && let Some(dots) = self.mark_seen(&hashed_key, &object, &writer)
             {
                 new_dots.extend(dots);
-                let new = CachedObject { object: Arc::new(object), stored, digest: None, staged: None };
+                let new = old.replaced_by(Arc::new(object), Some(stored), &cx.limits);
                 let first_change = changes.len();
                 let leaf = self.apply_change(cx, &hashed_key, &old, &new, &mut changes);
                 leaves.insert(self.leaf_of(&hashed_key), leaf);
@@ -103,7 +103,7 @@ impl ShardStore {
         if !staged.is_empty() {
             changes.extend(leaves.into_values().flatten().chain(self.next_row(partition, new_dots)));
             let sequence = cx.commit(changes, level, priority);
-            cx.notify_when_durable(sequence, level, writer, done_status(level), Superseded::default());
+            cx.notify_when_durable(sequence, level, writer, done_status(level), Rejection::None);
             self.pages.0.push(StagedPage { sequence, level, rows: staged });
         }
         others

@@ -13,7 +13,7 @@ use gramme_base::{debug_panic, planted};
 use gramme_object::{Ballot, IncomingObject, Object, Rank, WholeObject};
 use gramme_ring::{NodeId, PartitionId};
 use gramme_step::{
-    Completion, DurabilityLevel, KeyOp, ReplyTo, RequestId, StagedUpdate, StepContext, Superseded,
+    Completion, DurabilityLevel, KeyOp, Rejection, ReplyTo, RequestId, StagedUpdate, StepContext,
     WriteOptions, WriteWaiter,
 };
 use gramme_wire::peer::{PartitionBallots, Priority, ReplicaStatus, StrictReply, StrictRequest};
@@ -116,10 +116,10 @@ impl ShardStore {
         } else {
             row_batch.max(owned.ballots_batch)
         };
-        let version = cached.object.rank().filter(|_| is_read).map(|rank| (rank, cached.stored.clone()));
+        let version = cached.object.rank().filter(|_| is_read).map(|rank| (rank, cached.stored.encoded()));
         let status = status_if_eligible(self, partition, ReplicaStatus::DoneSynced);
         let waiter = strict_waiter(reply_to, partition, ballot, version);
-        cx.notify_when_durable(batch, SYNCED, waiter, status, Superseded::default());
+        cx.notify_when_durable(batch, SYNCED, waiter, status, Rejection::None);
     }
 
     /// Stores a version of a loaded strict key unless it is out of date (rules 5 and 13). Returns `true` if the
@@ -171,7 +171,7 @@ impl ShardStore {
         self.stage(
             cx,
             hashed_key,
-            StagedUpdate { old: &old, object, stored, new_dots, level: SYNCED, priority },
+            StagedUpdate { old: &old, object, encoded: Some(stored), new_dots, level: SYNCED, priority },
         );
         Ok(true)
     }
@@ -189,17 +189,17 @@ impl ShardStore {
             return cx.notify(writer, ReplicaStatus::Rejected);
         };
         let dots = incoming.object.versions().dots().collect();
-        let (status, superseded) = match self.merge_strict(cx, hashed_key, incoming, &writer, priority) {
-            Ok(true) => (ReplicaStatus::DoneSynced, Superseded::default()),
+        let (status, rejection) = match self.merge_strict(cx, hashed_key, incoming, &writer, priority) {
+            Ok(true) => (ReplicaStatus::DoneSynced, Rejection::None),
             Ok(false) => {
                 let object =
-                    self.cache.cached(hashed_key).map(|cached| cached.stored.clone()).unwrap_or_default();
-                (ReplicaStatus::Superseded, Superseded { dots, object })
+                    self.cache.cached(hashed_key).map(|cached| cached.stored.encoded()).unwrap_or_default();
+                (ReplicaStatus::Superseded, Rejection::Superseded { dots, object })
             }
             Err(status) => return cx.notify(writer, status),
         };
         let sequence = cx.barrier(SYNCED);
-        cx.notify_when_durable(sequence, SYNCED, writer, status, superseded);
+        cx.notify_when_durable(sequence, SYNCED, writer, status, rejection);
     }
 
     /// Returns a strict key's state after tombstone GC, or `None` if collecting it is not safe yet (rule 14).
@@ -248,7 +248,7 @@ impl ShardContext<'_> {
                 self.respond_write(
                     strict_waiter(reply_to, hashed_key.partition, ballot, None),
                     status,
-                    Superseded::default(),
+                    Rejection::None,
                 );
             }
         }

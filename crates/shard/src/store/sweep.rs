@@ -3,11 +3,10 @@
 //!
 //! `gc_schedule.rs` decides when a row is collected, and `gc.rs` decides whether that is safe.
 
-use bytes::Bytes;
 use gramme_api::HashedKey;
 use gramme_base::planted;
 use gramme_cluster::ClusterState;
-use gramme_object::Object;
+use gramme_object::{Object, StoredObject};
 use gramme_ring::{NodeId, PartitionId};
 use gramme_step::{CachedObject, Instant, KeyOp, StepContext};
 use gramme_wire::peer::DiskPressure;
@@ -81,7 +80,7 @@ impl ShardStore {
     }
 
     /// Caches a key's newest state, as read by a scan, so that the next operation need not load it.
-    pub(super) fn cache_scanned(&mut self, hashed_key: &HashedKey, object: Object, stored: &Bytes) {
+    pub(super) fn cache_scanned(&mut self, hashed_key: &HashedKey, object: Object, stored: &StoredObject) {
         if self.cache.is_absent(hashed_key) && !self.pages.contains(hashed_key) {
             let cached =
                 CachedObject { object: object.into(), stored: stored.clone(), digest: None, staged: None };
@@ -203,7 +202,7 @@ impl ShardContext<'_> {
         &mut self,
         hashed_key: &HashedKey,
         object: Object,
-        newest: Option<&Bytes>,
+        newest: Option<&StoredObject>,
         slowest_clock_ms: Option<u64>,
         remaining: &mut RemainingRows,
     ) -> bool {
@@ -301,15 +300,15 @@ impl ShardContext<'_> {
     /// if so.
     ///
     /// The peer has collected such a row first, so anti-entropy must not send it back.
-    pub fn collect_if_dead(&mut self, peer: NodeId, hashed_key: &HashedKey, stored: &Bytes) -> bool {
+    pub fn collect_if_dead(&mut self, peer: NodeId, hashed_key: &HashedKey, stored: &StoredObject) -> bool {
         // A recovering peer may have lost the row instead, which makes its earlier reports invalid.
         if !self.store.owns(hashed_key.partition)
             || !self.cluster.peers.is_quorum_eligible(peer, self.cx.now.monotonic)
-            || self.store.cache.stored(hashed_key).is_some_and(|newest| *newest != stored[..])
+            || self.store.cache.stored(hashed_key).is_some_and(|newest| *newest != stored.head()[..])
         {
             return false;
         }
-        let Ok(object) = Object::decode(stored) else { return false };
+        let Ok(object) = stored.decode() else { return false };
         let now = self.cluster.clock.now_ms(self.cx.now);
         let stable_before = self.cluster.lww_stable_before(self.cx.local_id(), hashed_key);
         let is_lww = stable_before.is_some();

@@ -277,7 +277,8 @@ impl Cluster {
             has_mixed_versions: false,
             ..self.settings
         };
-        let cluster = Self::new(settings);
+        // Each episode has only its own fault, so the threads that run large writes must not fail at random.
+        let cluster = Self { requests_may_fail: false, ..Self::new(settings) };
         let mut check = AvailabilityCheck {
             episode: Episode::new(Condition::Healthy, &cluster),
             cluster,
@@ -512,10 +513,11 @@ impl AvailabilityCheck {
 
     fn check_degradation(&mut self, node: usize) {
         let Some(stats) = self.cluster.stats(node).filter(|stats| stats.degradations > 0) else { return };
-        if !self
+        let was_slow = self
             .conditions()
-            .any(|condition| matches!(condition, Condition::SlowNode { node: slow, .. } if slow == node))
-        {
+            .any(|condition| matches!(condition, Condition::SlowNode { node: slow, .. } if slow == node));
+        // With few partitions, equally slow disks have unequal loads, and only some of them fall behind.
+        if !was_slow && !self.cluster.was_overloaded_by_reads(node) {
             self.fail(&format!("node {node} became degraded without a fault of its own"));
         }
         let count = stats.degradations.saturating_sub(self.episode.degradations[node]);

@@ -552,6 +552,8 @@ impl Cluster {
                 self.run_until(self.now + 20_000);
             }
         }
+        // The deletes are not retried, and that of a collection may run on another thread.
+        self.requests_may_fail = false;
         for number in 0..self.indexes.keys.len() {
             let key = self.indexes.keys[number].key.clone();
             let Some(object) = self.read_healed(&key) else { return };

@@ -118,6 +118,8 @@ impl Cluster {
             // Patches start at one or at a few elements. The other runs use whole versions.
             patch_base_bytes: [0, 0, 150, Limits::DEFAULT.patch_base_bytes]
                 [(self.settings.seed / 8 % 4) as usize],
+            // With the default, the few members of a simulated collection would always be folded.
+            absorb_percent: [100, 50, 0][(self.settings.seed % 3) as usize],
             // With two, small clusters also have peers that are not witnesses.
             witnesses: [Limits::DEFAULT.witnesses, 2][(self.settings.seed / 32 % 2) as usize],
             ..Limits::DEFAULT

@@ -64,6 +64,7 @@ struct WaitingRead {
 pub(super) struct ReaderPool {
     waiting: VecDeque<WaitingRead>,
     busy_threads: usize,
+    longest_queue: usize,
 }
 
 impl Cluster {
@@ -120,6 +121,13 @@ impl Cluster {
         let pool = usize::from(matches!(result, Input::IndexRead { .. }));
         self.nodes[node].readers[pool].waiting.push_back(WaitingRead { shard, result: Box::new(result) });
         self.start_reads(node, pool);
+        let readers = &mut self.nodes[node].readers[pool];
+        readers.longest_queue = readers.longest_queue.max(readers.waiting.len());
+    }
+
+    /// Returns `true` if a read of objects has queued for so long that it took more than four times the disk's latency.
+    pub(super) fn was_overloaded_by_reads(&self, node: usize) -> bool {
+        self.nodes[node].readers[0].longest_queue > 3 * READER_THREADS[0]
     }
 
     pub(super) fn on_reader_idle(&mut self, node: usize, run_id: u64, pool: usize) {

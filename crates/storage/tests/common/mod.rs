@@ -10,8 +10,8 @@ use bytes::Bytes;
 use gramme_merkle::{Digest, Leaf, leaf_of};
 use gramme_ring::{KeyHash, PartitionId};
 use gramme_storage::{
-    BatchOp, CommitError, CommitEvent, EngineKind, Event, Hooks, Namespace, OpenError, OpenedStore, Options,
-    RowKey, Store, WriteBatch,
+    BatchOp, CommitError, CommitEvent, EngineKind, Event, Hooks, Layer, Namespace, OpenError, OpenedStore,
+    Options, ReadError, RowKey, Store, WriteBatch,
 };
 
 pub const DEPTH: u8 = 4;
@@ -63,6 +63,49 @@ pub fn patched_value(hash: u64, size: usize, generation: u64) -> Bytes {
     [patch(37), base, patch(59)].concat().into()
 }
 
+/// The text that follows the generation in a [`layered_value`].
+const LAYERED: &[u8] = b"layered!";
+const HEAD_BYTES: usize = 16;
+
+/// Returns a value that [`change`] stores as a head and three layers of `size` bytes. The first layer never changes, the
+/// second rarely, and the third with each generation. Each starts with its ID.
+pub fn layered_value(hash: u64, size: usize, generation: u64) -> Bytes {
+    let mut bytes = [&generation.to_le_bytes()[..], LAYERED].concat();
+    for id in [0, 1 + 2 * (generation / 10), 2 + 2 * generation] {
+        bytes.extend_from_slice(&value(hash ^ id, size - 8, id));
+    }
+    bytes.into()
+}
+
+fn layers_of(value: &[u8]) -> Vec<&[u8]> {
+    match value.split_at_checked(HEAD_BYTES) {
+        Some((head, layers)) if head.ends_with(LAYERED) => layers.chunks(layers.len() / 3).collect(),
+        _ => Vec::new(),
+    }
+}
+
+fn put_op(name: RowKey, old: Option<&Bytes>, value: &Bytes) -> BatchOp {
+    let mut layers = Vec::new();
+    for layer in layers_of(value) {
+        let id = u128::from(u64::from_le_bytes(*layer.first_chunk().expect("an ID")));
+        let is_kept = old.is_some_and(|old| layers_of(old).contains(&layer));
+        layers.push(if is_kept {
+            Layer::kept(id, layer.len())
+        } else {
+            Layer::new(id, value.slice_ref(layer))
+        });
+    }
+    let head = if layers.is_empty() { value.clone() } else { value.slice(..HEAD_BYTES) };
+    BatchOp::PutObject { digest: digest(&name.key, value), name, value: head, layers: layers.into() }
+}
+
+/// Reads a value, followed by its layers.
+pub fn get(store: &Store, name: &RowKey) -> Result<Option<Bytes>, ReadError> {
+    Ok(store
+        .get(name)?
+        .map(|row| std::iter::once(row.value).chain(row.layers).collect::<Vec<_>>().concat().into()))
+}
+
 pub fn digest(key: &[u8], value: &[u8]) -> Digest {
     Digest::new(key, value)
 }
@@ -96,7 +139,7 @@ pub fn change(
     leaf.replace(old.map(|old| digest(key, old)), new.as_ref().map(|new| digest(key, new)));
     let leaf = BatchOp::Leaf { partition, number, leaf: *leaf };
     let row = match new {
-        Some(value) => BatchOp::PutObject { name, digest: digest(key, &value), value },
+        Some(value) => put_op(name, old, &value),
         None => BatchOp::DeleteObject { name },
     };
     vec![
@@ -271,7 +314,12 @@ impl TestStore {
     }
 
     pub fn row(&self, hash: u64, key: &Bytes, value: Bytes) -> BatchOp {
-        BatchOp::PutObject { name: name(hash, key), digest: digest(key, &value), value }
+        BatchOp::PutObject {
+            name: name(hash, key),
+            digest: digest(key, &value),
+            value,
+            layers: Box::default(),
+        }
     }
 
     /// Returns an operation that adds an object to the Merkle leaf of `hash` without storing the object.
@@ -295,6 +343,11 @@ impl TestStore {
         self.put_with(name, true, |hash, generation| patched_value(hash, size, generation));
     }
 
+    /// Writes and syncs a [`layered_value`].
+    pub fn put_layered(&mut self, name: &str, size: usize) {
+        self.put_with(name, true, |hash, generation| layered_value(hash, size, generation));
+    }
+
     fn put_with(&mut self, name: &str, sync: bool, make: impl FnOnce(u64, u64) -> Bytes) {
         self.generation += 1;
         let (hash, key) = object(name);
@@ -313,7 +366,7 @@ impl TestStore {
 
     pub fn check(&self) {
         for (key, (hash, value)) in &self.expected {
-            let stored = self.store().get(&name(*hash, key)).expect("a readable store");
+            let stored = get(self.store(), &name(*hash, key)).expect("a readable store");
             assert!(stored.as_ref() == Some(value), "{key:?} differs from the written value");
         }
         let (hash, key) = object("never written");

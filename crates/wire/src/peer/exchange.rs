@@ -99,7 +99,7 @@ messages! {
     /// The reply to [`CompareRange`].
     pub struct CompareRangeReply {
         pub header: ReplyHeader,
-        /// The objects with versions that the requester lacks.
+        /// The objects with versions that the requester lacks, without the layers that [`ComparedKey::context`] covers.
         pub objects: Vec<(Key, Bytes)>,
         /// The keys for which the replica lacks versions.
         pub missing_keys: Vec<Key>,

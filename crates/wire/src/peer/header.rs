@@ -89,8 +89,8 @@ pub enum ReplicaStatus {
     TooLarge,
     /// The fallback has reached its limit of hints for the owner.
     HintsFull,
-    /// The replica has never seen a base that the sender left out of a patched collection. Nothing was changed.
-    MissingBase,
+    /// The replica lacks layers that the sender left out of a patched collection. Nothing was changed.
+    MissingLayers,
     /// The replica has not finished building the secondary index, or has not received its definition.
     IndexBuilding,
     /// A replica failure status that was added in a later software version and that this version does not
@@ -147,7 +147,7 @@ gramme_base::enums! {
         Unverified = 12,
         TooLarge = 13,
         HintsFull = 14,
-        MissingBase = 15,
+        MissingLayers = 15,
         IndexBuilding = 16,
         Failed = 255,
     } | Failed

@@ -51,7 +51,7 @@ impl ReadReply {
 
     /// Returns the size of the encoded object in bytes.
     #[must_use]
-    pub const fn object_size(&self) -> usize {
+    pub fn object_size(&self) -> usize {
         self.object.size()
     }
 }

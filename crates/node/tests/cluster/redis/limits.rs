@@ -376,3 +376,16 @@ fn users_are_limited_to_their_databases() -> anyhow::Result<()> {
         .expect("MGET 1 2 3 4 5 6 7 8 9 10", "-ERR Protocol error: unauthenticated multibulk length|")?;
     RawClient::connect(dev.redis(0))?.expect(&format!("HELLO 2 AUTH default {root}"), "*14|")
 }
+
+#[test]
+fn full_collection_is_cached_on_smallest_node_with_most_workers() -> anyhow::Result<()> {
+    supervise!();
+    let dev = TestCluster::builder(1).setting("max_memory_mib", 256).setting("worker_threads", 16).start()?;
+    let mut client = RawClient::connect(dev.redis(0))?;
+    let value = "x".repeat(1_040_000);
+    client.expect(&format!("HSET t e {value} f {value}"), ":2|")?;
+    wait_for("the hash is cached", || {
+        client.expect("HLEN t", ":2|").is_ok()
+            && dev.http(0).stat("object_cache_bytes").is_ok_and(|bytes| bytes > 2 * value.len() as u64)
+    })
+}

@@ -4,6 +4,7 @@ mod coordinators;
 mod diagnostics;
 mod differential;
 mod failover;
+mod layers;
 mod limits;
 mod migration;
 mod network_partitions;

@@ -262,3 +262,30 @@ fn permissions(dev: &TestCluster, at: usize) -> anyhow::Result<()> {
     reader.expect(&format!("SELECT 2\nEVAL_RO {} 1 k", escape(READ)), "+OK|-NOPERM ")?;
     admin.expect("SELECT 2\nDBSIZE", "+OK|:0|")
 }
+
+/// Checks the reads that run on excerpts, on several gets, or on another thread.
+#[test]
+fn reads_of_large_set_see_all_members() -> anyhow::Result<()> {
+    supervise!();
+    let dev = TestCluster::builder(1).start()?;
+    let mut client = RawClient::connect(dev.redis(0))?;
+    let members: Vec<String> = (0..20_000).map(|number| format!("m{number}")).collect();
+    client.expect(&format!("SADD s {}", members.join(" ")), ":20000|")?;
+    client.expect("SREM s m0", ":1|")?;
+    for (source, expected) in [
+        ("return redis.call('SISMEMBER', KEYS[1], 'm' .. redis.call('SCARD', KEYS[1]))", ":1|"),
+        (
+            "local n = 1 while n < 20 and redis.call('SISMEMBER', KEYS[1], 'm' .. n) == 1 do n = n + 1 end return n",
+            ":20|",
+        ),
+        ("return #redis.call('SMEMBERS', KEYS[1])", ":19999|"),
+    ] {
+        client.expect(&format!("EVAL_RO {} 1 s", escape(source)), expected)?;
+    }
+    let reads: Vec<String> =
+        members[1..=600].chunks(100).map(|names| format!("SMISMEMBER s {}", names.join(" "))).collect();
+    client.expect(&reads.join("\n"), &format!("*100|{}", ":1|".repeat(100)).repeat(6))?;
+    client.expect("COPY s t REPLACE\nSINTERCARD 2 s t", ":1|:19999|")?;
+    client.expect("WATCH s\nMULTI\nSCARD s\nEXEC", "+OK|+OK|+QUEUED|*1|:19999|")?;
+    client.expect("WATCH s\nSADD s new\nMULTI\nSCARD s\nEXEC", "+OK|:1|+OK|+QUEUED|*-1|")
+}

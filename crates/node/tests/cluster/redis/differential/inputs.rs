@@ -10,6 +10,8 @@ use super::compare::Comparison;
 
 /// The sections of the grammar that do not describe a data type.
 const SHARED_SECTIONS: [&str; 4] = ["any", "interference", "several", "state"];
+/// The prefix of the sections for large collections.
+pub(super) const LAYERED: &str = "layered-";
 
 /// A command with placeholders.
 pub(super) struct Template {
@@ -45,7 +47,11 @@ impl Grammar {
 
     /// Returns the names of the sections that describe a data type.
     pub(super) fn data_types(&self) -> Vec<&'static str> {
-        self.sections.keys().copied().filter(|name| !SHARED_SECTIONS.contains(name)).collect()
+        self.sections
+            .keys()
+            .copied()
+            .filter(|name| !SHARED_SECTIONS.contains(name) && !name.starts_with(LAYERED))
+            .collect()
     }
 
     pub(super) fn section(&self, name: &str) -> &[Template] {

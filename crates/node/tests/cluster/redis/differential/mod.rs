@@ -9,6 +9,7 @@
 
 mod compare;
 mod inputs;
+mod layered;
 
 use std::collections::BTreeMap;
 use std::process::{Command, Stdio};
@@ -23,7 +24,7 @@ use xtask::cluster::parameter;
 use xtask::run::{ChildGuard, output};
 
 use self::compare::Comparison;
-use self::inputs::{Grammar, Script, Template, choose, words};
+use self::inputs::{Grammar, LAYERED, Script, Template, choose, words};
 
 const NODES: usize = 3;
 const STEPS_PER_KEY: usize = 20;
@@ -102,6 +103,7 @@ fn run(reference: &str, seed: u64, keys: usize) -> anyhow::Result<()> {
             tester.run_steps(key.clone(), STEPS_PER_KEY, |tester| tester.random_step(data_type))?;
             tester.combine_keys(format!("{key}-result"), data_type)?;
         }
+        tester.run_layered(&dev, version)?;
     }
     for (subject, Mismatch { count, history }) in &mismatches {
         println!("\n{subject}: differs on {count} keys, for example:\n  {}", history.join("\n  "));
@@ -221,7 +223,9 @@ impl<'a> Tester<'a> {
             self.send(&format!("WATCH {}", self.key), &Comparison::Exact)?;
             if self.rng.random_bool(0.6) {
                 let grammar = self.grammar;
-                let Template { text, comparison } = choose(grammar.section("interference"), self.rng);
+                let section =
+                    if data_type.starts_with(LAYERED) { "layered-interference" } else { "interference" };
+                let Template { text, comparison } = choose(grammar.section(section), self.rng);
                 self.subject = format!("WATCH and {text}");
                 let command = self.expand(text)?;
                 let watcher = self.turn;
@@ -279,6 +283,7 @@ impl<'a> Tester<'a> {
         let grammar = self.grammar;
         let data_types = grammar.data_types();
         let section = match self.rng.random_range(0..10_u8) {
+            _ if data_type.starts_with(LAYERED) => data_type,
             0 => *choose(&data_types, self.rng),
             1..4 => "any",
             _ => data_type,

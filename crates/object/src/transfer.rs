@@ -1,0 +1,267 @@
+//! Objects in transit between replicas, without the layers that the receiver has.
+//!
+//! The *layers* of a patched collection are its bases and patches. They never change, and two replicas usually differ only
+//! in the newest and smallest. A sender therefore *withholds* the layers that the receiver probably has, and lists their
+//! dots. The object's context still covers them, so merging it as it is would delete them. The receiver must first supply
+//! each from its own state, or have seen it superseded. Otherwise it stores nothing and replies with the dots that it lacks.
+//! The sender then adds those layers. Each attempt withholds fewer layers, so the number of attempts is bounded.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use gramme_base::planted;
+use gramme_vclock::{Context, Dot};
+
+use crate::{DecodeError, Object, Sibling, StoredObject, Timestamp};
+
+/// An object that is encoded for another replica, which decodes it as an [`IncomingObject`].
+#[derive(Clone, Debug)]
+pub struct OutgoingObject {
+    encoded: Bytes,
+    withheld: Option<Arc<Withheld>>,
+}
+
+/// The dots of the withheld layers, and the complete object from which they can be added.
+#[derive(Debug)]
+struct Withheld {
+    dots: Vec<Dot>,
+    object: Object,
+}
+
+/// A layer that an encoding leaves out.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct WithheldLayer {
+    pub(crate) dot: Dot,
+    /// The size of the sender's copy, so that the receiver does not request a layer that it cannot store.
+    pub(crate) bytes: u32,
+}
+
+impl OutgoingObject {
+    /// Creates an outgoing object from the encoding of a complete object.
+    #[must_use]
+    pub const fn whole(encoded: Bytes) -> Self {
+        Self { encoded, withheld: None }
+    }
+
+    /// Encodes `object` without the layers that are larger than `small_bytes` and match `is_held`. Returns `None` if there
+    /// is no such layer.
+    pub fn without_layers(
+        object: &Object,
+        small_bytes: usize,
+        is_held: impl Fn(Dot) -> bool,
+    ) -> Option<Self> {
+        if !object.has_patch() {
+            return None;
+        }
+        let is_large = |sibling: &Sibling| {
+            sibling
+                .content
+                .as_ref()
+                .is_some_and(|content| content.is_crdt() && content.as_bytes().len() > small_bytes)
+        };
+        let layers = object.siblings().iter().filter(|(dot, sibling)| is_large(sibling) && is_held(*dot));
+        let dots: Vec<Dot> = layers.map(|(dot, _)| *dot).collect();
+        (!dots.is_empty()).then(|| Self::withholding(object, dots))
+    }
+
+    /// Encodes a stored row without the layers that are larger than `small_bytes`, for a receiver whose state is unknown.
+    #[must_use]
+    pub fn from_row(stored: &StoredObject, small_bytes: usize) -> Self {
+        let object = stored.has_layers().then(|| stored.decode()).and_then(Result::ok);
+        object
+            .and_then(|object| Self::without_layers(&object, small_bytes, |_| true))
+            .unwrap_or_else(|| Self::whole(stored.encoded()))
+    }
+
+    fn withholding(object: &Object, dots: Vec<Dot>) -> Self {
+        let encoded = object.encode_without(&dots);
+        Self { encoded, withheld: Some(Arc::new(Withheld { dots, object: object.clone() })) }
+    }
+
+    /// Returns a copy that also has the layers `missing`, or `None` if none of them is withheld.
+    #[must_use]
+    pub fn with_layers(&self, missing: &[Dot]) -> Option<Self> {
+        let Withheld { dots, object } = self.withheld.as_deref()?;
+        let remaining: Vec<Dot> = dots.iter().copied().filter(|dot| !missing.contains(dot)).collect();
+        (remaining.len() < dots.len()).then(|| Self::withholding(object, remaining))
+    }
+
+    /// Returns `true` if the encoding leaves out the layer `dot`.
+    #[must_use]
+    pub fn is_withheld(&self, dot: Dot) -> bool {
+        self.withheld.as_ref().is_some_and(|withheld| withheld.dots.contains(&dot))
+    }
+
+    /// Returns the encoded size in bytes.
+    #[must_use]
+    pub const fn size(&self) -> usize {
+        self.encoded.len()
+    }
+
+    /// Returns the encoding, without copying it.
+    #[must_use]
+    pub fn bytes(&self) -> Bytes {
+        self.encoded.clone()
+    }
+}
+
+impl Object {
+    /// Returns `true` if a replica with this state has superseded the version `dot`, or holds its value.
+    #[must_use]
+    pub fn has_received(&self, dot: Dot) -> bool {
+        self.context().covers(dot) && !self.sibling(dot).is_some_and(Sibling::is_tombstone)
+    }
+
+    pub(crate) fn encode_without(&self, withheld: &[Dot]) -> Bytes {
+        let layers: Vec<_> = withheld
+            .iter()
+            .map(|&dot| WithheldLayer { dot, bytes: self.version_bytes(dot) as u32 })
+            .collect();
+        self.filter_versions(|dot| !withheld.contains(dot)).encode_withholding(&layers).into()
+    }
+
+    fn version_bytes(&self, dot: Dot) -> usize {
+        self.sibling(dot)
+            .and_then(|sibling| sibling.content.as_ref())
+            .map_or(0, |content| content.as_bytes().len())
+    }
+}
+
+/// An object received from another replica, to be merged into the local state.
+#[derive(Clone, Debug)]
+pub enum IncomingObject {
+    Whole(WholeObject),
+    WithoutLayers(ObjectWithoutLayers),
+}
+
+/// A complete object with its encoding.
+#[derive(Clone, Debug)]
+pub struct WholeObject {
+    pub object: Object,
+    pub stored: Bytes,
+}
+
+/// An object whose sender has withheld layers, although its context covers them.
+///
+/// ```
+/// # use gramme_object::{Object, ObjectWithoutLayers};
+/// fn write(stored: &mut Object, patch: ObjectWithoutLayers) {
+///     if let Ok(patch) = patch.complete(stored, |_| false) {
+///         stored.merge(&patch);
+///     }
+/// }
+/// ```
+///
+/// ```compile_fail,E0308
+/// # use gramme_object::{Object, ObjectWithoutLayers};
+/// fn write(stored: &mut Object, patch: ObjectWithoutLayers) {
+///     stored.merge(&patch);
+/// }
+/// ```
+#[derive(Clone, Debug)]
+pub struct ObjectWithoutLayers {
+    object: Object,
+    withheld: Vec<WithheldLayer>,
+    size: usize,
+}
+
+impl IncomingObject {
+    /// Decodes the result of [`Object::encode`] or [`OutgoingObject::bytes`].
+    ///
+    /// # Errors
+    /// Returns [`DecodeError`] as [`Object::decode`] does.
+    pub fn decode(bytes: Bytes) -> Result<Self, DecodeError> {
+        let (object, withheld) = Object::decode_withholding(&bytes)?;
+        Ok(match withheld.is_empty() {
+            true => Self::whole(object, bytes),
+            false => Self::WithoutLayers(ObjectWithoutLayers { object, withheld, size: bytes.len() }),
+        })
+    }
+
+    /// Creates an incoming object from a complete object and its encoding.
+    #[must_use]
+    pub const fn whole(object: Object, stored: Bytes) -> Self {
+        Self::Whole(WholeObject { object, stored })
+    }
+
+    /// Returns the encoded size in bytes.
+    #[must_use]
+    pub const fn size(&self) -> usize {
+        match self {
+            Self::Whole(whole) => whole.stored.len(),
+            Self::WithoutLayers(partial) => partial.size,
+        }
+    }
+
+    /// Returns the dots of the sender's live versions, including the withheld ones.
+    #[must_use]
+    pub fn dots(&self) -> Vec<Dot> {
+        match self {
+            Self::Whole(whole) => whole.object.versions().dots().collect(),
+            Self::WithoutLayers(partial) => {
+                partial.object.versions().dots().chain(partial.withheld()).collect()
+            }
+        }
+    }
+
+    /// Returns the object with its withheld layers. See [`ObjectWithoutLayers::complete`].
+    ///
+    /// # Errors
+    /// Returns the dots of the layers that the replica lacks.
+    pub fn complete(self, local: &Object, is_superseded: impl Fn(Dot) -> bool) -> Result<Object, Vec<Dot>> {
+        match self {
+            Self::Whole(whole) => Ok(whole.object),
+            Self::WithoutLayers(partial) => partial.complete(local, is_superseded),
+        }
+    }
+
+    /// Returns the timestamp of the version `dot`, if the sender has included that version.
+    #[must_use]
+    pub fn timestamp_of(&self, dot: Dot) -> Option<Timestamp> {
+        let (Self::Whole(WholeObject { object, .. })
+        | Self::WithoutLayers(ObjectWithoutLayers { object, .. })) = self;
+        Some(object.sibling(dot)?.timestamp)
+    }
+}
+
+impl ObjectWithoutLayers {
+    /// Returns the dots of the withheld layers.
+    pub fn withheld(&self) -> impl Iterator<Item = Dot> {
+        self.withheld.iter().map(|layer| layer.dot)
+    }
+
+    /// Returns the total size of the values whose dots match `predicate`, in bytes, whether or not they are withheld.
+    pub fn value_bytes(&self, predicate: impl Fn(Dot) -> bool) -> usize {
+        let included = self.object.versions().dots().filter(|dot| predicate(*dot));
+        included.map(|dot| self.object.version_bytes(dot)).sum::<usize>() + self.withheld_bytes(predicate)
+    }
+
+    /// Returns the encoded size in bytes after the sender has added the layers that match `is_missing`, without their headers.
+    pub fn size_with(&self, is_missing: impl Fn(Dot) -> bool) -> usize {
+        self.size + self.withheld_bytes(is_missing)
+    }
+
+    fn withheld_bytes(&self, predicate: impl Fn(Dot) -> bool) -> usize {
+        self.withheld.iter().filter(|layer| predicate(layer.dot)).map(|layer| layer.bytes as usize).sum()
+    }
+
+    /// Takes the withheld layers from `local`, the replica's own state, and shares their memory.
+    ///
+    /// # Errors
+    /// Returns the dots of the layers that are neither there nor superseded. A purged layer is missing.
+    pub fn complete(self, local: &Object, is_superseded: impl Fn(Dot) -> bool) -> Result<Object, Vec<Dot>> {
+        let Self { mut object, withheld, .. } = self;
+        let mut missing = Vec::new();
+        for WithheldLayer { dot, .. } in withheld {
+            match local.sibling(dot).filter(|layer| !layer.is_tombstone()) {
+                Some(layer) => object.versions_mut().put(&Context::new(), dot, layer.clone()),
+                None if is_superseded(dot) => {}
+                None => missing.push(dot),
+            }
+        }
+        let is_complete = missing.is_empty()
+            || planted!(PatchWithoutBase)
+            || planted!(PatchWithoutLowerPatch) && object.versions().values().any(Sibling::is_base);
+        if is_complete { Ok(object) } else { Err(missing) }
+    }
+}
