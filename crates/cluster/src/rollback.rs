@@ -42,7 +42,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use gramme_base::{Codec, DecodeError};
 use gramme_ring::NodeId;
-use gramme_step::{BatchOp, RecordKind, StoredState};
+use gramme_step::{BatchOp, BatchSeq, RecordKind, StoredState};
 use gramme_wire::peer::{Heartbeat, LogPosition, SignedPosition, Timeline};
 
 use crate::partition_map::PartitionMap;
@@ -113,6 +113,8 @@ pub struct RollbackDetector {
     peer_positions: BTreeMap<NodeId, PeerPosition>,
     /// Whether the latest known log positions of the peers have changed since they were last stored.
     is_dirty: bool,
+    /// The first shard's batch that last stored those positions.
+    pub positions_batch: BatchSeq,
     /// The peers that have acknowledged a heartbeat since this node started, which counts as confirmation
     /// that its data was not rolled back.
     confirmed_by: BTreeSet<NodeId>,
@@ -143,6 +145,7 @@ impl RollbackDetector {
                 .filter_map(|(node, signed)| verify(map, node, &signed))
                 .collect(),
             is_dirty: false,
+            positions_batch: BatchSeq::default(),
             confirmed_by: BTreeSet::new(),
             deadline_passed: false,
             has_waited_for_peers: false,

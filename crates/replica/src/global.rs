@@ -18,8 +18,8 @@ use gramme_shard::{
     ShardContext, ShardStore,
 };
 use gramme_step::{
-    BatchOp, ClientRequestId, Completion, DurabilityLevel, Effect, GlobalTask, Input, Now, ReplyTo,
-    RequestId, ShardEvent, Timer, WriteWaiter,
+    BatchOp, ClientRequestId, CommitWaiter, Completion, DurabilityLevel, Effect, GlobalTask, Input, Now,
+    ReplyTo, RequestId, ShardEvent, Timer, WriteWaiter,
 };
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{Leaves, LeavesReply, PartitionSeenSet, Phase, Priority, Roots, RootsReply};
@@ -178,9 +178,13 @@ impl GlobalStep<'_> {
 
     /// Sends the reply in `writer` once all writes that any shard has submitted so far are synced to disk.
     ///
-    /// Drops it if the disk has stalled. Peers repeat these requests, so the replies would otherwise accumulate.
+    /// Peers repeat these requests. If the disk has stalled, the reply is therefore dropped while an earlier one is waiting.
     pub(crate) fn reply_after_barrier(&mut self, writer: WriteWaiter) {
-        if self.shard.cx.is_disk_stalled() {
+        let is_earlier = |waiter: &CommitWaiter| match waiter {
+            CommitWaiter::Write(earlier, ..) => is_same_poll(earlier, &writer),
+            _ => false,
+        };
+        if self.shard.cx.is_disk_stalled() && self.shard.cx.commits.synced_waiters().any(is_earlier) {
             return;
         }
         self.gather_commits();
@@ -593,5 +597,16 @@ impl GlobalStep<'_> {
         let leaves =
             request.partitions.iter().filter_map(leaves_for).take(MAX_PARTITIONS_PER_REQUEST).collect();
         self.shard.cx.respond(ReplyTo { node: from, id }, PeerMessage::LeavesReply(LeavesReply { leaves }));
+    }
+}
+
+/// Returns `true` if both are replies of the same type to the same node.
+fn is_same_poll(one: &WriteWaiter, other: &WriteWaiter) -> bool {
+    match (one, other) {
+        (WriteWaiter::Progress { reply_to: one, .. }, WriteWaiter::Progress { reply_to: other, .. })
+        | (WriteWaiter::Roots { reply_to: one, .. }, WriteWaiter::Roots { reply_to: other, .. }) => {
+            one.node == other.node
+        }
+        _ => false,
     }
 }

@@ -8,7 +8,7 @@ use gramme_base::planted;
 use gramme_cluster::{HEARTBEAT_TTL_US, LatencySamples, RollbackCheck, VERIFY_TIMEOUT_US};
 use gramme_gossip::{Input as GossipInput, MemberState};
 use gramme_ring::NodeId;
-use gramme_step::{DurabilityLevel, Effect, Instant, ShardEvent, Timer, WriteWaiter};
+use gramme_step::{DurabilityLevel, Effect, Instant, ShardEvent, Timer};
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{Heartbeat, LatencyReport, Priority, SignedPosition};
 
@@ -41,7 +41,10 @@ impl GlobalStep<'_> {
     }
 
     pub(crate) fn on_heartbeat_timer(&mut self) {
-        if !self.shard.cx.is_disk_stalled() {
+        let previous = self.cluster.rollback_detector.positions_batch;
+        if !self.shard.cx.is_disk_stalled()
+            || self.shard.cx.commits.is_durable(previous, DurabilityLevel::Synced)
+        {
             self.persist_peer_positions(DurabilityLevel::Written);
         }
         if self.cluster.peers.sees_split_brain() {
@@ -402,7 +405,7 @@ impl GlobalStep<'_> {
             rows.extend(cluster.clock.store_time(cx.now));
         }
         if !rows.is_empty() {
-            cx.commit_and_notify(rows, level, WriteWaiter::None);
+            cluster.rollback_detector.positions_batch = cx.commit(rows, level, Priority::Foreground);
         }
     }
 

@@ -87,6 +87,11 @@ impl CommitTracker {
         self.written_waiters.len() + self.synced_waiters.len()
     }
 
+    /// Returns the operations that are waiting for a batch to be synced.
+    pub fn synced_waiters(&self) -> impl Iterator<Item = &CommitWaiter> {
+        self.synced_waiters.iter().map(|(_, waiter)| waiter)
+    }
+
     /// Returns the total bytes and the number of write batches that were submitted to the disk but are not
     /// yet durable.
     pub(crate) fn staged(&self) -> (u64, u64) {

@@ -438,7 +438,7 @@ impl StepContext {
         self.commit_lag_us() >= MAX_DISK_LAG_US
     }
 
-    /// Returns `true` if the disk is lagging and its queue is full. Periodic work must then add no batch.
+    /// Returns `true` if the disk is lagging and its queue is full. Periodic work must then await its previous batch.
     pub fn is_disk_stalled(&self) -> bool {
         self.is_disk_lagging() && self.commits.is_full(&self.limits, Priority::Foreground, 0, 0)
     }

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use gramme_api::{ClientPut, HostStatus, Response};
 use gramme_object::{Content, Key, Object, Sibling, Timestamp};
 use gramme_quorum::{PutError, ReplicaPosition};
-use gramme_step::{BatchSeq, Input, Limits, RequestId, StoredState};
+use gramme_step::{BatchOp, BatchSeq, Input, Limits, RequestId, StoredState};
 use gramme_vclock::{Actor, Context, Dot};
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{DiskPressure, Durability, GetProgress, Hint, Read, Repair, ReplicaStatus, Write};
@@ -508,17 +508,14 @@ fn writes_to_key_with_large_siblings_are_bounded_in_bytes() {
     assert!(harness.replies.len() == 7 && harness.replies.iter().all(is_busy), "{:?}", harness.replies);
 }
 
+fn poll(harness: &mut Harness) {
+    let request = GetProgress { layout: harness.replica.layout().id(), awaits_puts: false };
+    harness.step(Input::Message { from: B, id: RequestId(1), message: PeerMessage::GetProgress(request) });
+}
+
 #[test]
 fn polls_do_not_accumulate_behind_stalled_disk() {
     let mut harness = start_harness(3, StoredState::default(), Limits { staged_batches: 50, ..LIMITS });
-    let poll = |harness: &mut Harness| {
-        let request = GetProgress { layout: harness.replica.layout().id(), awaits_puts: false };
-        harness.step(Input::Message {
-            from: B,
-            id: RequestId(1),
-            message: PeerMessage::GetProgress(request),
-        });
-    };
     harness.put(1, client_put("v"));
     for _ in 0..200 {
         harness.now += 100_000;
@@ -530,4 +527,33 @@ fn polls_do_not_accumulate_behind_stalled_disk() {
     harness.sent.clear();
     poll(&mut harness);
     assert!(harness.sent.iter().any(|(.., message)| matches!(message, PeerMessage::Progress(_))));
+}
+
+#[test]
+fn writes_to_slow_disk_do_not_starve_periodic_work() {
+    let mut harness = start_harness(3, StoredState::default(), Limits { staged_batches: 50, ..LIMITS });
+    for round in 1..4 {
+        for counter in 0..50 {
+            harness.write_from(B, Dot::new(Actor(2), 50 * round + counter), Context::new());
+        }
+        for _ in 0..3 {
+            harness.now += 1_500_000;
+            let mut heartbeat = default_heartbeat();
+            heartbeat.log_position.sequence = harness.now;
+            harness.step(Input::Message {
+                from: B,
+                id: RequestId(1),
+                message: PeerMessage::Heartbeat(Box::new(heartbeat)),
+            });
+            harness.step(Input::Timer);
+            poll(&mut harness);
+        }
+        let is_positions =
+            |change: &&BatchOp| matches!(change, BatchOp::Meta { name, .. } if name == "heard");
+        let stored_positions = harness.pending.iter().flatten().filter(is_positions).count();
+        harness.sent.clear();
+        harness.commit_all();
+        let reports = harness.sent.iter().filter(|(.., message)| matches!(message, PeerMessage::Progress(_)));
+        assert_eq!((reports.count(), stored_positions), (1, 1), "in round {round}");
+    }
 }
