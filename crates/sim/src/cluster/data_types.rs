@@ -60,7 +60,7 @@ impl Cluster {
         }
         self.record_outcomes();
         let workload = Workload::RANDOM[self.random.crdts.random_range(0..Workload::RANDOM.len())];
-        self.check_stored_order(workload);
+        self.check_stored_order(&key_of(workload));
         for _ in 0..(MAX_COMMANDS - self.crdt_models[workload as usize].entries.len()).min(2) {
             let Some(&node) = self.live_nodes().choose(&mut self.random.crdts) else { return };
             let consistency = self.random_consistency();
@@ -70,10 +70,9 @@ impl Cluster {
     }
 
     /// Checks that the layers on each disk give the same length and ranks as a full merge, which is all that the model sees.
-    fn check_stored_order(&mut self, workload: Workload) {
-        let key = key_of(workload);
+    pub(super) fn check_stored_order(&mut self, key: &Key) {
         let mut objects =
-            self.nodes.iter().filter_map(|node| Object::decode(node.disk.objects().get(&key)?).ok());
+            self.nodes.iter().filter_map(|node| Object::decode(node.disk.objects().get(key)?).ok());
         if let Some(object) = objects.find(|object| !object.has_consistent_order()) {
             self.record_violation(RuntimeViolation::Protocol(format!(
                 "the layers of {key} give a wrong length or rank: {object:?}"
@@ -196,7 +195,7 @@ impl Cluster {
     pub(super) fn assert_crdt_values(&mut self) {
         self.record_outcomes();
         for model @ CrdtModel { workload, .. } in &std::mem::take(&mut self.crdt_models) {
-            self.check_stored_order(*workload);
+            self.check_stored_order(&key_of(*workload));
             // Primary quorums overlap unless data is lost.
             if let Some((later, omitted)) =
                 model.first_stale_reply().filter(|_| !self.has_destructive_faults())

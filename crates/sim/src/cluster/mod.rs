@@ -14,6 +14,7 @@ mod data_types;
 mod finish;
 mod groups;
 mod indexes;
+mod leaderboard;
 mod listing;
 mod manual;
 mod nemesis;
@@ -257,6 +258,7 @@ pub fn run(settings: Settings) -> Outcome {
         cluster.heal_all();
         cluster.read_all();
         cluster.assert_routed_puts_atomic();
+        cluster.assert_concurrent_layers_merge();
         cluster.assert_watchers_are_woken();
     }
     cluster.assert_available();
