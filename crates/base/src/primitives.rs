@@ -3,6 +3,7 @@
 use alloc::borrow::ToOwned;
 use alloc::boxed::Box;
 use alloc::string::String;
+use alloc::sync::Arc;
 use alloc::vec::Vec;
 
 use bytes::{Buf, Bytes};
@@ -110,6 +111,27 @@ impl<T: Codec> Codec for Vec<T> {
             items.push(T::decode_from(input)?);
         }
         Ok(items)
+    }
+
+    #[inline]
+    fn required_version(&self) -> ClusterVersion {
+        self.iter().map(Codec::required_version).fold(ClusterVersion::FIRST, Ord::max)
+    }
+}
+
+/// Encodes a shared slice like a `Vec`.
+impl<T: Codec> Codec for Arc<[T]> {
+    const MIN_SIZE: usize = 4;
+
+    fn encode_to(&self, out: &mut Vec<u8>) {
+        encode_length(self.len(), out);
+        for item in self.iter() {
+            item.encode_to(out);
+        }
+    }
+
+    fn decode_from(input: &mut Bytes) -> Result<Self, DecodeError> {
+        Vec::decode_from(input).map(Self::from)
     }
 
     #[inline]

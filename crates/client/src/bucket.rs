@@ -7,7 +7,7 @@ use std::time::{Duration, SystemTime};
 use bytes::Bytes;
 use gramme_base::Backoff;
 use gramme_object::{
-    BucketType, Command, CommandError, Content, EncodedView, Expiry, Key, Reply, Score, Value, VisibleObject,
+    BucketType, Command, CommandError, Content, Expiry, Key, MessageView, Reply, Score, Value, VisibleObject,
     WriteOp, limits, parse_integer,
 };
 use gramme_quorum::{GetOptions, PutError, PutOptions, Quorum};
@@ -737,8 +737,8 @@ fn put_op(headers: &[(Bytes, Bytes)], value: &[u8]) -> Result<WriteOp, Error> {
     Ok(WriteOp::Put(Content::new(&headers, value)?))
 }
 
-pub(crate) fn decode(object: &EncodedView) -> Result<VisibleObject, Error> {
-    if object.is_empty() {
+pub(crate) fn decode(object: &MessageView) -> Result<VisibleObject, Error> {
+    if object.size() == 0 {
         return Ok(VisibleObject::default());
     }
     object.decode().map_err(|error| Error::Protocol(error.to_string()))

@@ -14,13 +14,12 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use bytes::Bytes;
 use gramme_api::{
     ClientGet, ExportPage, ExportSources, GetResult, HashedKey, LeafDigests, Response, ScanBound,
 };
 use gramme_base::debug_panic;
 use gramme_gossip::MemberState;
-use gramme_object::{Key, Object};
+use gramme_object::{Key, MessageObject};
 use gramme_quorum::{GetError, GetOptions, Quorum, QuorumNotMet, ReplicaError};
 use gramme_ring::{NodeId, PartitionId};
 use gramme_shard::{ShardContext, digest, request_header, to_replica_error};
@@ -37,7 +36,7 @@ use crate::table::Request;
 const MAX_CONCURRENT_EXPORTS: usize = 64;
 
 /// One owner's row for a key: the digest of its versions and the encoded object.
-type ReplicaRow = (Option<u128>, Bytes);
+type ReplicaRow = (Option<u128>, MessageObject);
 
 /// A client request to export part of a partition.
 #[derive(Clone, Debug)]
@@ -283,7 +282,7 @@ impl Coordinator {
 #[derive(Debug)]
 pub(crate) enum ExportPart {
     Leaves(Vec<(u32, RangeDigest)>),
-    Rows { objects: Vec<(Key, Bytes)>, through: ScanBound },
+    Rows { objects: Vec<(Key, MessageObject)>, through: ScanBound },
 }
 
 impl ExportPart {
@@ -424,9 +423,8 @@ impl Round<ExportPart> {
 }
 
 /// Returns `true` if merging the row with that of another owner may bring back a value.
-fn is_restorable(key: &Key, row: &Bytes) -> bool {
-    key.is_crdt()
-        && Object::decode(row).is_ok_and(|object| object.siblings().len() > 1 && object.is_restorable(key))
+fn is_restorable(key: &Key, row: &MessageObject) -> bool {
+    key.is_crdt() && row.decode().is_ok_and(|object| object.siblings().len() > 1 && object.is_restorable(key))
 }
 
 fn error_response(kind: ExportKind, error: GetError) -> Response {

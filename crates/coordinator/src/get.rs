@@ -13,7 +13,7 @@ use gramme_api::{BucketProperties, ClientGet, GetResult, HashedKey, Response};
 use gramme_base::{Backoff, debug_panic};
 use gramme_cluster::{ClusterState, QuorumSpec};
 use gramme_gossip::MemberState;
-use gramme_object::{Excerpt, Key, Object, OutgoingObject, Projection, ReadObject, limits};
+use gramme_object::{Excerpt, Key, MessageObject, Object, OutgoingObject, Projection, ReadObject, limits};
 use gramme_quorum::{
     DotQuery, GetAction, GetError, GetFsm, GetOptions, GetReply, ReplicaError, ReplicaSet, ReplyExtras,
 };
@@ -57,6 +57,7 @@ pub(crate) struct PendingQuery {
     get: RequestId,
     pub(crate) query: DotQuery,
     kind: QueryKind,
+    sent_at: Instant,
 }
 
 /// The purpose of a follow-up query. Every query also checks whether its versions were superseded.
@@ -66,7 +67,7 @@ enum QueryKind {
     /// Fetches large values that the replica has omitted.
     Values,
     /// Fetches an excerpt of the replica's versions and these encoded replies.
-    Excerpt(Bytes),
+    Excerpt(MessageObject),
 }
 
 impl PendingQuery {
@@ -153,6 +154,8 @@ pub(crate) struct PendingGet {
     backoff_us: Backoff<u64>,
     pub(crate) fsm: GetFsm,
     decoder: ReadReplyDecoder,
+    /// The time at which a missing value is requested from another replica.
+    value_due_at: Option<Instant>,
     /// For a range query, the key range to read instead of a single key, and the rows from each replica.
     key_range: Option<Box<(KeyRange, Vec<ReplicaRows>)>>,
 }
@@ -181,23 +184,33 @@ impl PendingGet {
             && local.store.cached(&self.hashed_key).is_none()
     }
 
-    /// Returns `true` if the first reply of `to` may omit large values.
-    fn may_omit(&self, local: &ShardContext<'_>, to: NodeId) -> bool {
+    /// Returns the size in bytes above which the first reply of `to` may omit a value, or 0 if it must have all values.
+    fn omit_above_bytes(&self, local: &ShardContext<'_>, to: NodeId) -> u32 {
+        let limits = &local.cx.limits;
         if to == local.cx.local_id() {
-            return false;
+            return 0;
         }
         if !self.fsm.is_owner(to) {
-            return self.hashed_key.key.is_crdt();
+            return if self.hashed_key.key.is_crdt() { limits.large_value_bytes } else { 0 };
         }
         let has_layers = || {
             local.store.cached(&self.hashed_key).is_some_and(|cached| cached.object.collection_bytes() > 0)
         };
-        self.route.value_source != Some(to)
-            || self.fsm.is_owner(local.cx.local_id()) && (has_layers() || self.is_awaiting_load(local))
+        let has_other_source = self.route.value_source != Some(to)
+            || self.fsm.is_owner(local.cx.local_id()) && (has_layers() || self.is_awaiting_load(local));
+        if has_other_source { limits.large_value_bytes } else { limits.huge_value_bytes() }
     }
 }
 
 impl Entry<PendingGet> {
+    fn set_value_timer(&mut self, cx: &mut StepContext, due_at: Instant) {
+        let timer = Timer::GetValue(self.id());
+        if let Some(earlier) = self.value_due_at.replace(due_at) {
+            cx.timers.cancel(earlier, timer);
+        }
+        cx.timers.set(due_at, timer);
+    }
+
     fn to_result(&self, local: &ShardContext<'_>, object: ReadObject) -> Result<GetResult, GetError> {
         local.get_result(&self.hashed_key.key, object, self.allow_mult, self.fsm.owners_responded())
     }
@@ -310,6 +323,7 @@ impl Coordinator {
             backoff_us,
             fsm,
             decoder: ReadReplyDecoder::default(),
+            value_due_at: None,
             key_range: self.key_range_for(requester).map(|key_range| Box::new((key_range, Vec::new()))),
         };
         let id = self.gets.insert(local.cx, deadline, self.memory.acquire(0), get).id();
@@ -367,7 +381,8 @@ impl Coordinator {
             GetAction::Wait | GetAction::Finished => {}
             GetAction::WaitForValue => {
                 let now = cx.now.monotonic;
-                cx.timers.set(get.route.hedge.due_at.clamp(now, now + VALUE_TIMEOUT_US), Timer::GetValue(id));
+                let due_at = get.route.hedge.due_at.clamp(now, now + VALUE_TIMEOUT_US);
+                get.set_value_timer(cx, due_at);
             }
             // A fallback for an unfilled position may have the missing versions.
             GetAction::SessionNotSatisfied if get.fsm.next_unfilled().is_some() => {
@@ -379,11 +394,14 @@ impl Coordinator {
                 return self.send_queries(local, id, queries, &QueryKind::Check);
             }
             GetAction::FetchValues(queries) => {
-                cx.timers.set(cx.now.monotonic + VALUE_TIMEOUT_US, Timer::GetValue(id));
+                let transfer_us =
+                    self.read_router.max_transfer_us(get.fsm.fetched_bytes(cx.limits.string_bytes));
+                let wait_us = VALUE_TIMEOUT_US + transfer_us.min(get.remaining_us(cx) / 2);
+                get.set_value_timer(cx, cx.now.monotonic + wait_us);
                 return self.send_queries(local, id, queries, &QueryKind::Values);
             }
             GetAction::FetchExcerpt { query, merged } => {
-                cx.timers.set(cx.now.monotonic + VALUE_TIMEOUT_US, Timer::GetValue(id));
+                get.set_value_timer(cx, cx.now.monotonic + VALUE_TIMEOUT_US);
                 return self.send_queries(local, id, vec![query], &QueryKind::Excerpt(merged));
             }
             GetAction::Respond(object) => {
@@ -482,10 +500,10 @@ impl Coordinator {
     /// Handles the timeout of a get that is waiting for a large value from one replica, so that it can ask
     /// another.
     pub fn on_get_value_timeout(&mut self, local: &mut ShardContext<'_>, id: RequestId) {
-        if let Some(get) = self.gets.get(id) {
+        if let Some(get) = self.gets.get_mut(id) {
             // The local replica probably has the value.
             if get.is_awaiting_load(local) && !get.fsm.has_reserves() {
-                return local.cx.timers.set(local.cx.now.monotonic + VALUE_TIMEOUT_US, Timer::GetValue(id));
+                return get.set_value_timer(local.cx, local.cx.now.monotonic + VALUE_TIMEOUT_US);
             }
             self.read_router.on_value_timeout(&get.route, &get.fsm);
         }
@@ -600,6 +618,12 @@ impl Coordinator {
         }
         let (mut reply, extras) = to_get_reply(reply, &mut get.decoder);
         get.supply_layers(local, &mut reply);
+        if matches!(&reply, GetReply::Object(object) if !object.missing().is_empty())
+            && extras.as_ref().is_none_or(|extras| extras.excerpt.is_none())
+            && get.omit_above_bytes(local, from) == local.cx.limits.huge_value_bytes()
+        {
+            get.fsm.expect_huge_value(from);
+        }
         let action = get.fsm.on_reply_with(from, reply, to_reply_extras(extras.as_deref()));
         self.on_get(local, id, action);
     }
@@ -648,7 +672,10 @@ impl Coordinator {
     ) {
         local.cx.stats.version_queries += queries.len() as u64;
         for query in queries {
-            self.send_query(local, PendingQuery { get, query, kind: kind.clone() });
+            self.send_query(
+                local,
+                PendingQuery { get, query, kind: kind.clone(), sent_at: local.cx.now.monotonic },
+            );
         }
     }
 
@@ -687,6 +714,9 @@ impl Coordinator {
             && reply.header.status == ReplicaStatus::StaleEpoch
         {
             return;
+        }
+        if reply.object_size() > local.cx.limits.huge_value_bytes() as usize {
+            self.read_router.on_transfer(reply.object_size(), local.cx.now.monotonic.since(pending.sent_at));
         }
         if !self.reserve_memory(local, pending.get, from, reply_bytes(&reply)) {
             return self.fail_query(local, &pending, ReplicaError::Overloaded);
@@ -790,7 +820,7 @@ impl Coordinator {
                 continue;
             }
             let stored = OutgoingObject::without_layers(&repair.object, 0, has_received)
-                .map_or_else(|| Bytes::from(repair.object.encode()), |outgoing| outgoing.bytes());
+                .map_or_else(|| MessageObject::new(&repair.object), |outgoing| outgoing.to_message());
             if stored.len() as u64 > limits::MAX_STORED_OBJECT_BYTES {
                 // No replica could store or forward the object. A reader still sees all of it and can
                 // overwrite it.
@@ -876,7 +906,7 @@ fn to_reply_extras(extras: Option<&peer::ReadReplyExtras>) -> ReplyExtras {
 
 /// Sends a get's read to a replica that it has not queried yet.
 fn send_first_read(local: &mut ShardContext<'_>, id: RequestId, get: &Entry<PendingGet>, to: NodeId) {
-    let omit_above_bytes = if get.may_omit(local, to) { local.cx.limits.large_value_bytes } else { 0 };
+    let omit_above_bytes = get.omit_above_bytes(local, to);
     let extras = get.read_extras(local.cx, to);
     send_read(local, id, get, to, (omit_above_bytes, extras));
 }

@@ -1097,14 +1097,14 @@ fn store_and_replicate(
     let partition = put.hashed_key.partition;
     let state = Arc::new(result.state);
     let partial = match result.delta {
-        Some(delta) => Some(OutgoingObject::whole(delta.encode().into())),
+        Some(delta) => Some(OutgoingObject::whole(&delta)),
         None => {
             OutgoingObject::without_layers(&state, cx.limits.small_layer_bytes(), |dot| dot != result.dot)
         }
     };
     let is_whole = partial.is_none();
-    let sent = partial.unwrap_or_else(|| OutgoingObject::whole(state.encode().into()));
-    let encoded = is_whole.then(|| sent.bytes());
+    let sent = partial.unwrap_or_else(|| OutgoingObject::whole(&state));
+    let encoded = if is_whole { sent.to_message().into_encoded() } else { None };
     let id = put.id();
     let dot = result.dot;
     let bytes = sent.size();
@@ -1143,7 +1143,7 @@ fn send_write(cx: &mut StepContext, cluster: &ClusterState, put: &Entry<PendingP
     let header = request_header(cluster, put.hashed_key.partition);
     let position = put.fsm.position_of(to).unwrap_or_default();
     let key = put.hashed_key.key.clone();
-    let object = prepared.encode_for(to);
+    let object = prepared.object_for(to);
     let write = Write { header, key, position, durability, dot: prepared.dot, object };
     cx.send(to, put.id(), ttl, PeerMessage::Write(write));
 }

@@ -9,10 +9,9 @@
 
 use std::collections::VecDeque;
 
-use bytes::Bytes;
 use gramme_api::{GetResult, RangeResult, Response};
 use gramme_base::{debug_panic, planted};
-use gramme_object::{Key, Object, ReadObject, limits};
+use gramme_object::{Key, MessageObject, Object, ReadObject, limits};
 use gramme_quorum::{GetError, GetOptions};
 use gramme_shard::ShardContext;
 use gramme_step::{ClientRequestId, RequestId, Timer};
@@ -257,14 +256,12 @@ impl Coordinator {
 }
 
 /// Returns the merged object if all replicas have the same versions.
-fn agreed_object<'a>(mut replicas: impl Iterator<Item = &'a Bytes>) -> Option<Object> {
+fn agreed_object<'a>(mut replicas: impl Iterator<Item = &'a MessageObject>) -> Option<Object> {
     let first = replicas.next()?;
-    let mut object = Object::decode(first).ok()?;
+    let mut object = first.decode().ok()?;
     for other in replicas.filter(|other| *other != first) {
         object.merge(
-            &Object::decode(other)
-                .ok()
-                .filter(|other| other.versions().dots().eq(object.versions().dots()))?,
+            &other.decode().ok().filter(|other| other.versions().dots().eq(object.versions().dots()))?,
         );
     }
     Some(object)

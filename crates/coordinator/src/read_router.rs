@@ -128,7 +128,7 @@ impl Hedge {
 /// The choices that a [`ReadRouter`] has made for one get.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct ReadRoute {
-    /// The owner that must send its values regardless of their size, unless the local replica has the key's layers.
+    /// The owner that sends its large values, unless the local replica has the key's layers.
     /// `None` if no owner is suitable.
     pub(crate) value_source: Option<NodeId>,
     pub(crate) hedge: Hedge,
@@ -155,6 +155,8 @@ pub(crate) struct ReadRouter {
     /// The candidates of the latest get, kept to reuse the allocation.
     candidates: Vec<Candidate>,
     gets_since_sample: u32,
+    /// The time that the last huge value took to arrive, in nanoseconds per byte.
+    transfer_ns_per_byte: u64,
     /// The earliest time at which a get leaves the local path to be a sample.
     next_local_sample: Instant,
     /// The number of gets that must still pay for earlier hedges.
@@ -379,9 +381,23 @@ impl ReadRouter {
         false
     }
 
+    /// Records that a request for a huge value of `bytes` was answered after `latency_us`.
+    pub(crate) const fn on_transfer(&mut self, bytes: usize, latency_us: u64) {
+        self.transfer_ns_per_byte = latency_us * 1_000 / bytes as u64;
+    }
+
+    /// Returns the time in microseconds after which the transfer of `bytes` counts as slow.
+    pub(crate) fn max_transfer_us(&self, bytes: usize) -> u64 {
+        /// A rate of 20 MB/s.
+        const MIN_NS_PER_BYTE: u64 = 50;
+        bytes as u64 * MIN_NS_PER_BYTE.max(2 * self.transfer_ns_per_byte) / 1_000
+    }
+
     /// Makes later gets avoid the value source of `get` if it has not replied by the end of the wait for a value.
     pub(crate) fn on_value_timeout(&mut self, route: &ReadRoute, get: &GetFsm) {
-        if let Some(source) = get.pending_since_start().find(|node| Some(*node) == route.value_source) {
+        if let Some(source) = route.value_source
+            && (get.is_fetching_from(source) || get.pending_since_start().any(|node| node == source))
+        {
             self.avoid(source);
         }
     }

@@ -12,12 +12,11 @@ mod decide;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use bytes::Bytes;
 use gramme_api::{ClientGet, GetResult, HashedKey, Response};
 use gramme_base::{Backoff, debug_panic, planted};
 use gramme_cluster::QuorumSpec;
 use gramme_gossip::MemberState;
-use gramme_object::{Ballot, CrdtOutcome, Key, Mutation, Rank, WriteOp};
+use gramme_object::{Ballot, CrdtOutcome, Key, MessageObject, Mutation, Rank, WriteOp};
 use gramme_quorum::{
     GetError, GetOptions, Interruption, PutError, PutOptions, Quorum, QuorumNotMet, Receipt, ReplicaError,
     ReplicaSet,
@@ -102,7 +101,7 @@ struct Proposal {
     ballot: Ballot,
     stage: Stage,
     /// The owners that have accepted the current request, each with the version that it returned for a read.
-    accepted: Vec<(NodeId, Option<(Rank, Bytes)>)>,
+    accepted: Vec<(NodeId, Option<(Rank, MessageObject)>)>,
     failed: Vec<(NodeId, ReplicaError)>,
     /// The versions in which the operation has changed the key, oldest first. Any of them may take effect.
     writes: Vec<(Rank, PutOutput)>,
@@ -285,7 +284,7 @@ impl Entry<Proposal> {
 
     /// Records that `owner` has accepted the current request, or that it has failed if keeping its `version` would
     /// exceed the node's request memory of `max_bytes`. Owners that return the same version share one copy.
-    fn accept(&mut self, owner: NodeId, version: Option<(Rank, Bytes)>, max_bytes: u64) {
+    fn accept(&mut self, owner: NodeId, version: Option<(Rank, MessageObject)>, max_bytes: u64) {
         let Some((rank, bytes)) = version else { return self.accepted.push((owner, None)) };
         let mut versions = self.accepted.iter().filter_map(|(_, version)| version.as_ref());
         let same = versions.find(|(other, _)| *other == rank).cloned();
@@ -535,7 +534,7 @@ impl Coordinator {
         local: &mut ShardContext<'_>,
         old: RequestId,
         stage: Stage,
-        write: Option<Bytes>,
+        write: Option<MessageObject>,
     ) {
         let Some(proposal) = self.proposals.running.renumber(local.cx, old) else {
             return debug_panic!("the operation has ended");
@@ -549,7 +548,7 @@ impl Coordinator {
         proposal.accepted.clear();
         proposal.failed.clear();
         proposal.memory =
-            self.memory.acquire(proposal.put.mutation.size() + write.as_ref().map_or(0, Bytes::len));
+            self.memory.acquire(proposal.put.mutation.size() + write.as_ref().map_or(0, MessageObject::len));
         let header = request_header(cluster, partition);
         let key = proposal.put.key.clone();
         let request = StrictRequest { header, key, ballot: proposal.ballot, write };

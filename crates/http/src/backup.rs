@@ -163,16 +163,10 @@ pub(crate) async fn rows(handle: &Handle, parts: &Parts) -> Result<Response, Htt
     let timeout_ms = read_options.timeout_ms;
     let read = || async move {
         let range = (first, after.clone(), last);
-        let mut exported = export::export_rows(handle, partition, range, sources, timeout_ms).await?;
-        let mut body = Vec::new();
-        for row in &std::mem::take(&mut exported.rows) {
-            row.write_to(&mut body);
-        }
-        Ok::<_, HttpError>((body, exported))
+        Ok::<_, HttpError>(export::export_rows(handle, partition, range, sources, timeout_ms).await?)
     };
-    let size = |(body, _): &(Vec<u8>, export::ExportedRows)| body.len();
-    let ((body, exported), permit) = memory::read_reserved(handle, read, size).await?;
-    let mut response = memory::attach(Response::new(Body::from(body)), permit).await;
+    let (exported, permit) = memory::read_reserved(handle, read, |exported| exported.body.len()).await?;
+    let mut response = memory::attach(Response::new(Body::from(exported.body)), permit).await;
     response.headers_mut().insert(LAST_HASH_HEADER, header_value(&format!("{:x}", exported.through.hash)));
     if let Some(key) = &exported.through.key {
         response.headers_mut().insert(NEXT_AFTER_HEADER, header_value(&encode_segment(key.as_bytes())));

@@ -268,8 +268,8 @@ fn steps(increments: u32) -> impl Strategy<Value = Vec<Step>> {
     let field = || prop::sample::select(vec!["a", "b"]).prop_map(Bytes::from);
     let document = |value: u8| Content::from_body(format!(r#"{{"a":"{value}"}}"#).as_bytes());
     let command = prop_oneof![
-        4 => (field(), 0..4_u8).prop_map(|(field, value)| Command::SetFields(vec![(field, value.to_string().into())])),
-        2 => field().prop_map(|field| Command::RemoveFields(vec![field])),
+        4 => (field(), 0..4_u8).prop_map(|(field, value)| Command::SetFields([(field, value.to_string().into())].into())),
+        2 => field().prop_map(|field| Command::RemoveFields([field].into())),
         2 => (0..4_u8).prop_map(move |value| Command::set(document(value), Expiry::Never)),
         increments => (1..4_i64).prop_map(|by| Command::Increment { field: Some("a".into()), by }),
         1 => Just(Command::Delete),
@@ -328,7 +328,7 @@ fn value_that_patch_has_replaced_has_no_row() {
     let index = index("redis", &["a"]);
     let mut object = Object::new();
     for (now, value) in [(1, "pending"), (2, "done")] {
-        object = run(&object, 0, now, true, Command::SetFields(vec![("a".into(), value.into())]));
+        object = run(&object, 0, now, true, Command::SetFields([("a".into(), value.into())].into()));
     }
     assert!(object.has_patch());
     assert_eq!(terms(&index, &rows(&index, "k", &object).rows), ["done"]);

@@ -18,7 +18,7 @@
 use bytes::{Buf, BufMut, Bytes, TryGetError};
 use gramme_vclock::{Actor, Context, Dot, VersionSet};
 
-use crate::crdt::layout::EncodedState;
+use crate::crdt::layout::{EncodedState, is_collection};
 use crate::transfer::WithheldLayer;
 use crate::{Ballot, Content, ContentError, Object, Rank, Sibling, StrictVersion, Timestamp};
 
@@ -33,6 +33,7 @@ const FLAG_PAST: u8 = 4;
 const FLAG_CRDT: u8 = 8;
 const FLAG_STRICT: u8 = 16;
 const SIBLING_HEADER_BYTES: usize = 8 + 8 + 1 + 8 + 8 + 4;
+const WITHHELD_LAYER_BYTES: usize = 8 + 8 + 4;
 
 /// Error returned if bytes are not a valid encoded object.
 ///
@@ -87,7 +88,9 @@ impl Object {
     /// Encodes the object for storage or transmission.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
-        self.encode_withholding(&[])
+        let mut out = Vec::with_capacity(self.encoded_len());
+        self.encode_withholding(&[], &mut out);
+        out
     }
 
     /// Returns the size of the result of [`Self::encode`] in bytes, without reading the values.
@@ -98,12 +101,17 @@ impl Object {
         2 + self.context().encoded_len() + 4 + siblings.sum::<usize>() + 4
     }
 
-    /// Encodes the object, and lists the versions that were removed from it for transmission.
-    pub(crate) fn encode_withholding(&self, withheld: &[WithheldLayer]) -> Vec<u8> {
-        let mut out = Vec::with_capacity(self.encoded_len() + 24 * withheld.len());
+    /// Returns the number of bytes that [`Self::encode_withholding`] appends.
+    pub(crate) fn encoded_len_withholding(&self, withheld: &[WithheldLayer]) -> usize {
+        self.encoded_len() + if withheld.is_empty() { 0 } else { 4 + withheld.len() * WITHHELD_LAYER_BYTES }
+    }
+
+    /// Appends the object to `out`, and lists the versions that were removed from it for transmission.
+    pub(crate) fn encode_withholding(&self, withheld: &[WithheldLayer], out: &mut Vec<u8>) {
+        let start = out.len();
         out.put_u8(FORMAT_VERSION);
         out.put_u8(if withheld.is_empty() { 0 } else { FLAG_PARTIAL });
-        self.context().encode(&mut out);
+        self.context().encode(out);
         // The casts cannot truncate: the sibling count and content size (`MAX_VALUE_BYTES`) are limited.
         out.put_u32_le(self.siblings().len() as u32);
         for (dot, sibling) in self.siblings() {
@@ -123,7 +131,7 @@ impl Object {
                 out.put_u64_le(expires);
             }
             if let Some(past) = &sibling.origin {
-                past.encode(&mut out);
+                past.encode(out);
             }
             if let Some(StrictVersion { round, token }) = sibling.strict.as_deref() {
                 for part in [*round, token.ballot.round, token.ballot.actor.0, token.counter] {
@@ -141,9 +149,9 @@ impl Object {
                 out.put_u32_le(layer.bytes);
             }
         }
-        let checksum = crc32fast::hash(&out);
+        let checksum = crc32fast::hash(&out[start..]);
         out.put_u32_le(checksum);
-        out
+        debug_assert_eq!(out.len() - start, self.encoded_len_withholding(withheld));
     }
 
     /// Decodes a key's stored state from bytes, and verifies its checksum. Its values share the memory of
@@ -197,7 +205,8 @@ impl Object {
         }
         let mut live: Vec<(Dot, Sibling)> = Vec::with_capacity(count);
         for _ in 0..count {
-            let (dot, sibling) = decode_sibling(bytes, &mut rest)?;
+            let (dot, sibling) =
+                decode_sibling(bytes, &mut rest, |content| EncodedState::validate(content, false))?;
             let sorted = live.last().is_none_or(|(previous, _)| *previous < dot);
             if !sorted || !context.covers(dot) {
                 return Err(DecodeError::Malformed);
@@ -230,7 +239,24 @@ fn encoded_content(sibling: &Sibling) -> &[u8] {
     sibling.content.as_ref().map_or(&[], |content| content.as_bytes())
 }
 
-fn decode_sibling(bytes: &Bytes, rest: &mut &[u8]) -> Result<(Dot, Sibling), DecodeError> {
+/// Returns whether an encoded object has a collection, without reading its values, or `None` if it is malformed.
+pub(crate) fn has_collection(bytes: &Bytes) -> Option<bool> {
+    let mut rest = bytes.get(2..)?;
+    Context::decode(&mut rest).ok()?;
+    for _ in 0..rest.try_get_u32_le().ok()? {
+        let (_, sibling) = decode_sibling(bytes, &mut rest, |content| Ok(content.marked_as_crdt())).ok()?;
+        if sibling.content.as_ref().is_some_and(is_collection) {
+            return Some(true);
+        }
+    }
+    Some(false)
+}
+
+fn decode_sibling(
+    bytes: &Bytes,
+    rest: &mut &[u8],
+    validate: impl FnOnce(Content) -> Result<Content, gramme_base::DecodeError>,
+) -> Result<(Dot, Sibling), DecodeError> {
     let dot = Dot::new(Actor(rest.try_get_u64_le()?), rest.try_get_u64_le()?);
     let flags = rest.try_get_u8()?;
     // An unknown flag may add fields, so check this before reading any.
@@ -251,7 +277,7 @@ fn decode_sibling(bytes: &Bytes, rest: &mut &[u8]) -> Result<(Dot, Sibling), Dec
     *rest = after;
     let content = match flags & !(FLAG_EXPIRES | FLAG_PAST | FLAG_STRICT) {
         0 => Some(Content::from_bytes(bytes.slice_ref(content))?),
-        FLAG_CRDT => Some(EncodedState::validate(Content::from_bytes(bytes.slice_ref(content))?, false)?),
+        FLAG_CRDT => Some(validate(Content::from_bytes(bytes.slice_ref(content))?)?),
         FLAG_TOMBSTONE if content.is_empty() => None,
         _ => return Err(DecodeError::Malformed),
     };

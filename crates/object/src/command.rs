@@ -3,6 +3,8 @@
 //! A command runs on the key's coordinator, against the merge of the versions that a quorum read has
 //! returned. Only a command that overwrites the whole key skips the read.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use gramme_vclock::Actor;
 
@@ -17,6 +19,8 @@ const MIN_ELEMENT_OVERHEAD_BYTES: usize = 15;
 const SCORE_BYTES: usize = 9;
 
 /// An update to a CRDT string, counter, hash, set or sorted set.
+///
+/// Clones share their lists of members, which can be as large as a collection.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Command {
@@ -52,15 +56,15 @@ pub enum Command {
     /// Increments a counter or a hash field. Replies with the new value.
     Increment { field: Option<Bytes>, by: i64 },
     /// Sets hash fields. Replies with the number of new fields.
-    SetFields(Vec<(Bytes, Bytes)>),
+    SetFields(Arc<[(Bytes, Bytes)]>),
     /// Sets a hash field unless it exists. Replies with 1 if the field is new.
     SetFieldIfAbsent(Bytes, Bytes),
     /// Removes hash fields. Replies with the number of fields that existed.
-    RemoveFields(Vec<Bytes>),
+    RemoveFields(Arc<[Bytes]>),
     /// Adds members to a set. Replies with the number of new members.
-    AddMembers(Vec<Bytes>),
+    AddMembers(Arc<[Bytes]>),
     /// Removes members from a set. Replies with the number of members that existed.
-    RemoveMembers(Vec<Bytes>),
+    RemoveMembers(Arc<[Bytes]>),
     /// Replaces the key's string if it equals `expected`. Replies like [`Command::Set`].
     SetIfEqual {
         expected: Bytes,
@@ -83,7 +87,7 @@ pub enum Command {
     PopMembers { count: u64, seed: u64 },
     /// Adds members to a sorted set, or replaces their scores. Replies with the number of new members.
     SetScores {
-        members: Vec<(Bytes, Score)>,
+        members: Arc<[(Bytes, Score)]>,
         /// The condition, which is checked for each member separately.
         condition: ScoreCondition,
         /// Whether the reply also counts the existing members whose scores have changed.
@@ -93,7 +97,7 @@ pub enum Command {
     /// none if the condition is not met.
     IncrementScore { member: Bytes, by: Score, condition: ScoreCondition },
     /// Removes members from a sorted set. Replies with the number of members that existed.
-    RemoveScores(Vec<Bytes>),
+    RemoveScores(Arc<[Bytes]>),
     /// Removes a range of members from a sorted set, and replies with their number. Concurrent additions are kept.
     RemoveScoreRange(MemberRange),
     /// Removes up to `count` members with the lowest or highest scores from a sorted set, and replies with them.
@@ -103,7 +107,7 @@ pub enum Command {
     BitFields(Vec<BitOperation>),
     /// Adds elements to a string that holds a [`HyperLogLog`](crate::HyperLogLog). Replies with 1 if the string has
     /// changed. Concurrent additions all take effect.
-    AddToHyperLogLog(Vec<Bytes>),
+    AddToHyperLogLog(Arc<[Bytes]>),
     /// Adds all elements of an encoded HyperLogLog, as [`Command::AddToHyperLogLog`] would.
     MergeHyperLogLog(Bytes),
     /// Runs a script of the Redis interface. Replies with the script's encoded replies.
@@ -229,7 +233,11 @@ impl Command {
     /// Creates a CRDT command that unconditionally sets the scores of members of a sorted set.
     #[must_use]
     pub fn set_scores(members: Vec<(Bytes, Score)>) -> Self {
-        Self::SetScores { members, condition: ScoreCondition::default(), count_changed: false }
+        Self::SetScores {
+            members: members.into(),
+            condition: ScoreCondition::default(),
+            count_changed: false,
+        }
     }
 
     /// Creates a CRDT command that unconditionally adds to the score of a member of a sorted set.
@@ -287,6 +295,20 @@ impl Command {
             Self::BitFields(operations) => operations.len() * size_of::<BitOperation>(),
             Self::MergeHyperLogLog(other) => other.len(),
             Self::Script(script) => script.size(),
+        }
+    }
+
+    /// Returns the number of fields or members that the command lists.
+    #[must_use]
+    pub fn listed_members(&self) -> usize {
+        match self {
+            Self::SetFields(fields) => fields.len(),
+            Self::SetScores { members, .. } => members.len(),
+            Self::AddMembers(names)
+            | Self::RemoveFields(names)
+            | Self::RemoveMembers(names)
+            | Self::RemoveScores(names) => names.len(),
+            _ => 0,
         }
     }
 

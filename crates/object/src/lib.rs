@@ -16,11 +16,11 @@ pub mod headers;
 mod hyperloglog;
 mod key;
 pub mod limits;
+mod message;
 mod mutation;
 mod object;
 mod partial;
 mod precondition;
-mod reply;
 mod score;
 mod script;
 mod sibling;
@@ -44,6 +44,7 @@ pub use expiry::Expiry;
 pub use float::Float;
 pub use hyperloglog::HyperLogLog;
 pub use key::{DEFAULT_TYPE, GROUPED_TYPE, Key, KeyError, REDIS_TYPE, STRICT_TYPE};
+pub use message::{MessageObject, ReplyObject, UnpreparedObject};
 pub use mutation::{
     BucketPolicy, ConflictResolution, Mutation, MutationError, MutationResult, NewVersion, TimeBounds,
     WriteOp,
@@ -51,7 +52,6 @@ pub use mutation::{
 pub use object::{Object, clock_bytes};
 pub use partial::PartialObject;
 pub use precondition::{ETag, Precondition, PreconditionFailed, object_etag, page_etag, version_etag};
-pub use reply::ReplyObject;
 pub use score::{Score, ScoreCondition};
 pub use script::{Program, RequiredVersion, Script, ScriptClient};
 pub use sibling::{Content, ContentError, Sibling, write_id};
@@ -60,7 +60,7 @@ pub use stored::{StoredLayer, StoredObject};
 pub use strict::{Ballot, Rank, StrictVersion};
 pub use timestamp::Timestamp;
 pub use transfer::{IncomingObject, ObjectWithoutLayers, OutgoingObject, WholeObject};
-pub use visible::{EncodedView, ExcerptObject, ReadObject, VisibleObject, VisibleSibling};
+pub use visible::{ExcerptObject, MessageView, ReadObject, VisibleObject, VisibleSibling};
 
 // Re-exported because their types appear in public signatures.
 pub use bytes;

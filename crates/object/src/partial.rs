@@ -4,12 +4,11 @@
 
 use std::sync::Arc;
 
-use bytes::Bytes;
 use gramme_base::planted;
 use gramme_vclock::{Context, Dot};
 
 use crate::crdt::layout::is_collection;
-use crate::{Content, Excerpt, Object, ReadObject, ReplyObject, Sibling};
+use crate::{Content, Excerpt, MessageObject, Object, ReadObject, ReplyObject, Sibling};
 
 /// The versions in one or several replies to a read, whose large values may be missing. Cloning is cheap.
 ///
@@ -167,7 +166,7 @@ impl PartialObject {
     /// Encodes the versions as an [`IncomingObject`](crate::IncomingObject) for the replica that has sent `reply`. Withholds
     /// the values that the replica has received, and those that are missing.
     #[must_use]
-    pub fn encode_for(&self, reply: &Self) -> Bytes {
+    pub fn encode_for(&self, reply: &Self) -> MessageObject {
         let is_withheld = |dot: &Dot| reply.has_received(*dot) || self.missing.contains(dot);
         self.object.encode_without(&self.dots().filter(is_withheld).collect::<Vec<_>>())
     }
@@ -239,7 +238,7 @@ impl PartialObject {
     /// Encodes the object for the reply to a read, and returns it with the dots that the reply must list as omitted.
     #[must_use]
     pub fn into_reply(self) -> (ReplyObject, Vec<Dot>) {
-        let bytes = self.object.encode().into();
-        (ReplyObject::new(self.object, bytes), self.missing)
+        let message = MessageObject::new(&self.object);
+        (ReplyObject::new(self.object, message), self.missing)
     }
 }

@@ -109,9 +109,19 @@ pub const fn write_id(random: u64, needs_no_tombstone: bool) -> u64 {
 #[derive(Clone, Eq)]
 pub struct Content {
     encoded: Bytes,
-    body_offset: u32,
-    /// Whether the body is encoded CRDT state. The flag is stored in the object, so clients cannot forge it.
-    is_crdt: bool,
+    body_offset: u16,
+    /// This is stored in the object, so clients cannot forge CRDT state.
+    kind: ContentKind,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ContentKind {
+    Plain,
+    Crdt,
+    /// CRDT state in a buffer that holds little else, so that it can be stored without another pass over it.
+    Layer {
+        checksum: [u8; 4],
+    },
 }
 
 /// Error returned if content is malformed or its headers cannot be stored.
@@ -151,7 +161,7 @@ impl Content {
             encoded.extend_from_slice(part);
         }
         encoded.extend_from_slice(body);
-        Ok(Self { body_offset: 2 + size as u32, is_crdt: false, encoded: encoded.into() })
+        Ok(Self { body_offset: 2 + size as u16, kind: ContentKind::Plain, encoded: encoded.into() })
     }
 
     /// Creates content with a body and no headers.
@@ -160,7 +170,7 @@ impl Content {
         let mut encoded = Vec::with_capacity(2 + body.len());
         encoded.put_u16_le(0);
         encoded.extend_from_slice(body);
-        Self { body_offset: 2, is_crdt: false, encoded: encoded.into() }
+        Self { body_offset: 2, kind: ContentKind::Plain, encoded: encoded.into() }
     }
 
     /// Drops the headers, pads the body with zeros to `length` bytes, and lets `edit` change it. Copies the body only if
@@ -170,7 +180,7 @@ impl Content {
         let mut encoded = BytesMut::from(plain.encoded);
         encoded.resize(2 + length, 0);
         edit(&mut encoded[2..]);
-        Self { body_offset: 2, is_crdt: false, encoded: encoded.freeze() }
+        Self { body_offset: 2, kind: ContentKind::Plain, encoded: encoded.freeze() }
     }
 
     /// Decodes a stored value's headers and body from their binary encoding.
@@ -187,31 +197,54 @@ impl Content {
         if body_offset > 2 + limits::MAX_HEADER_BYTES {
             return Err(ContentError::HeadersTooLarge(body_offset - 2));
         }
-        Ok(Self { body_offset: body_offset as u32, is_crdt: false, encoded })
+        Ok(Self { body_offset: body_offset as u16, kind: ContentKind::Plain, encoded })
     }
 
     /// Uses the memory of `encoded` instead of its own, if both hold the same bytes.
     pub(crate) fn share(&mut self, encoded: Bytes) {
         if encoded == self.encoded {
             self.encoded = encoded;
+            if self.is_layer() {
+                self.kind = ContentKind::Crdt;
+            }
         }
     }
 
-    /// Returns the same content in the memory of `copy`, which must hold the same bytes.
-    pub(crate) fn moved_to(&self, copy: Bytes) -> Self {
-        let moved = Self { encoded: copy, ..*self };
-        debug_assert_eq!(moved, *self);
-        moved
+    pub(crate) fn marked_as_crdt(self) -> Self {
+        Self { kind: ContentKind::Crdt, ..self }
     }
 
-    pub(crate) fn marked_as_crdt(self) -> Self {
-        Self { is_crdt: true, ..self }
+    /// Marks CRDT state as a layer. Its buffer must hold little else, and have the given [`Self::checksum`].
+    pub(crate) fn marked_as_layer(self, checksum: u32) -> Self {
+        debug_assert!(self.is_crdt() && checksum == self.checksum());
+        Self { kind: ContentKind::Layer { checksum: checksum.to_le_bytes() }, ..self }
+    }
+
+    /// Returns CRDT state as a [layer](crate::stored). Copies it unless it already is one, because it may be part of a
+    /// message or have spare capacity.
+    pub(crate) fn to_layer(&self) -> Self {
+        if self.is_layer() {
+            return self.clone();
+        }
+        Self { encoded: Bytes::copy_from_slice(&self.encoded), ..*self }.marked_as_layer(self.checksum())
+    }
+
+    pub(crate) const fn is_layer(&self) -> bool {
+        matches!(self.kind, ContentKind::Layer { .. })
+    }
+
+    /// Returns the CRC-32 of the encoding, in constant time for a layer.
+    pub(crate) fn checksum(&self) -> u32 {
+        match self.kind {
+            ContentKind::Layer { checksum } => u32::from_le_bytes(checksum),
+            ContentKind::Plain | ContentKind::Crdt => crc32fast::hash(&self.encoded),
+        }
     }
 
     /// Returns `true` if a stored value's body is encoded CRDT state instead of plain bytes.
     #[must_use]
     pub const fn is_crdt(&self) -> bool {
-        self.is_crdt
+        !matches!(self.kind, ContentKind::Plain)
     }
 
     /// Returns the encoded headers and body.
@@ -249,7 +282,7 @@ impl Content {
 impl PartialEq for Content {
     fn eq(&self, other: &Self) -> bool {
         // Merges mostly compare a large value with a clone of itself.
-        self.is_crdt == other.is_crdt
+        self.is_crdt() == other.is_crdt()
             && (std::ptr::eq(self.encoded.as_ref(), other.encoded.as_ref()) || self.encoded == other.encoded)
     }
 }

@@ -18,7 +18,7 @@ use bytes::{Buf, BufMut, Bytes};
 use gramme_vclock::Dot;
 
 use crate::crdt::layout::{EncodedState, is_collection};
-use crate::{Content, DecodeError, Object, Sibling};
+use crate::{Content, DecodeError, MessageObject, Object, Sibling};
 
 /// The size of a layer's entry in the head.
 const ENTRY_BYTES: usize = 4 + 16;
@@ -86,17 +86,12 @@ impl StoredObject {
         let mut versions = Vec::new();
         for (index, (dot, sibling)) in object.siblings().iter().enumerate() {
             let Some(content) = layer_content(sibling, max_inline_bytes) else { continue };
-            let layer = self.kept_layer(*dot, content).cloned().unwrap_or_else(|| {
-                // The content may be part of a message, which the layer would keep in memory.
-                StoredLayer::new(*dot, Bytes::copy_from_slice(content.as_bytes()))
-            });
+            let content = self.kept_layer(*dot, content).unwrap_or(content).to_layer();
+            let layer = StoredLayer::new(*dot, content.as_bytes().clone(), content.checksum());
             head.put_u32_le(index as u32);
             head.put_u128_le(layer.id);
             rest.versions_mut().replace(*dot, Sibling { content: None, ..sibling.clone() });
-            versions.push((
-                *dot,
-                Sibling { content: Some(content.moved_to(layer.bytes.clone())), ..sibling.clone() },
-            ));
+            versions.push((*dot, Sibling { content: Some(content), ..sibling.clone() }));
             layers.push(layer);
         }
         let head = Bytes::from([head, rest.encode()].concat());
@@ -109,9 +104,8 @@ impl StoredObject {
     }
 
     /// Returns the layer that holds `content` as the version `dot`. Takes constant time per layer if they share their memory.
-    fn kept_layer(&self, dot: Dot, content: &Content) -> Option<&StoredLayer> {
-        let ours = self.valid()?.object.sibling(dot)?.content.as_ref().filter(|ours| *ours == content)?;
-        self.layers().iter().find(|layer| layer.bytes.as_ptr() == ours.as_bytes().as_ptr())
+    fn kept_layer(&self, dot: Dot, content: &Content) -> Option<&Content> {
+        self.valid()?.object.sibling(dot)?.content.as_ref().filter(|ours| *ours == content)
     }
 
     fn valid(&self) -> Option<&Layered> {
@@ -131,13 +125,17 @@ impl StoredObject {
         }
     }
 
-    /// Returns the whole encoding for a message, which copies all layers. That of a damaged object does not decode.
+    /// Returns the whole object for a message, without copying it. That of a damaged object does not decode.
+    #[inline]
     #[must_use]
-    pub fn encoded(&self) -> Bytes {
-        self.valid().map_or_else(|| self.head.clone(), |layered| layered.object.encode().into())
+    pub fn into_message(self) -> MessageObject {
+        match self.valid() {
+            Some(layered) => MessageObject::deferred(Arc::clone(&layered.object), Vec::new()),
+            None => self.head.into(),
+        }
     }
 
-    /// Returns the size of the [whole encoding](Self::encoded) in bytes.
+    /// Returns the size of the whole object's encoding in bytes.
     #[inline]
     #[must_use]
     pub fn len(&self) -> usize {
@@ -192,7 +190,7 @@ impl PartialEq for StoredObject {
     fn eq(&self, other: &Self) -> bool {
         match self.has_layers() == other.has_layers() {
             true => self.head == other.head,
-            false => self.len() == other.len() && self.encoded() == other.encoded(),
+            false => self.clone().into_message() == other.clone().into_message(),
         }
     }
 }
@@ -200,8 +198,8 @@ impl PartialEq for StoredObject {
 impl Eq for StoredObject {}
 
 impl StoredLayer {
-    fn new(dot: Dot, bytes: Bytes) -> Self {
-        let low = (dot.counter << 32) | u64::from(crc32fast::hash(&bytes));
+    fn new(dot: Dot, bytes: Bytes, checksum: u32) -> Self {
+        let low = (dot.counter << 32) | u64::from(checksum);
         Self { id: (u128::from(dot.actor.0) << 64) | u128::from(low), bytes }
     }
 }
@@ -215,23 +213,27 @@ impl Layered {
         for bytes in rows {
             let index = entries.try_get_u32_le()? as usize;
             let (dot, sibling) = object.siblings().get(index).cloned().ok_or(DecodeError::Malformed)?;
-            let layer = StoredLayer::new(dot, bytes);
+            let checksum = crc32fast::hash(&bytes);
+            let layer = StoredLayer::new(dot, bytes, checksum);
             if layer.id != entries.try_get_u128_le()? {
                 return Err(DecodeError::Checksum);
             }
             let content = EncodedState::validate(Content::from_bytes(layer.bytes.clone())?, false)?;
-            object.versions_mut().replace(dot, Sibling { content: Some(content), ..sibling });
+            object
+                .versions_mut()
+                .replace(dot, Sibling { content: Some(content.marked_as_layer(checksum)), ..sibling });
             layers.push(layer);
         }
         Ok(Self { object: Arc::new(object), layers })
     }
 }
 
-/// Returns a version's content if it can be a layer. A write to a strict key keeps no version.
+/// Returns a version's content if it can be a layer.
 fn layer_content(sibling: &Sibling, max_inline_bytes: usize) -> Option<&Content> {
-    sibling.content.as_ref().filter(|content| {
-        content.as_bytes().len() > max_inline_bytes && is_collection(content) && sibling.strict.is_none()
-    })
+    sibling
+        .content
+        .as_ref()
+        .filter(|content| content.as_bytes().len() > max_inline_bytes && is_collection(content))
 }
 
 #[cfg(test)]

@@ -8,16 +8,15 @@
 
 use std::sync::Arc;
 
-use bytes::Bytes;
 use gramme_base::planted;
 use gramme_vclock::{Context, Dot};
 
-use crate::{DecodeError, Object, Sibling, StoredObject, Timestamp};
+use crate::{DecodeError, MessageObject, Object, Sibling, StoredObject, Timestamp};
 
-/// An object that is encoded for another replica, which decodes it as an [`IncomingObject`].
+/// An object for another replica, which decodes it as an [`IncomingObject`].
 #[derive(Clone, Debug)]
 pub struct OutgoingObject {
-    encoded: Bytes,
+    message: MessageObject,
     withheld: Option<Arc<Withheld>>,
 }
 
@@ -29,7 +28,7 @@ struct Withheld {
 }
 
 /// A layer that an encoding leaves out.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct WithheldLayer {
     pub(crate) dot: Dot,
     /// The size of the sender's copy, so that the receiver does not request a layer that it cannot store.
@@ -37,10 +36,10 @@ pub(crate) struct WithheldLayer {
 }
 
 impl OutgoingObject {
-    /// Creates an outgoing object from the encoding of a complete object.
+    /// Creates an outgoing object that withholds nothing.
     #[must_use]
-    pub const fn whole(encoded: Bytes) -> Self {
-        Self { encoded, withheld: None }
+    pub fn whole(object: &Object) -> Self {
+        Self { message: MessageObject::new(object), withheld: None }
     }
 
     /// Encodes `object` without the layers that are larger than `small_bytes` and match `is_held`. Returns `None` if there
@@ -70,12 +69,12 @@ impl OutgoingObject {
         let object = stored.has_layers().then(|| stored.decode()).and_then(Result::ok);
         object
             .and_then(|object| Self::without_layers(&object, small_bytes, |_| true))
-            .unwrap_or_else(|| Self::whole(stored.encoded()))
+            .unwrap_or_else(|| Self { message: stored.clone().into_message(), withheld: None })
     }
 
     fn withholding(object: &Object, dots: Vec<Dot>) -> Self {
-        let encoded = object.encode_without(&dots);
-        Self { encoded, withheld: Some(Arc::new(Withheld { dots, object: object.clone() })) }
+        let message = object.encode_without(&dots);
+        Self { message, withheld: Some(Arc::new(Withheld { dots, object: object.clone() })) }
     }
 
     /// Returns a copy that also has the layers `missing`, or `None` if none of them is withheld.
@@ -94,14 +93,14 @@ impl OutgoingObject {
 
     /// Returns the encoded size in bytes.
     #[must_use]
-    pub const fn size(&self) -> usize {
-        self.encoded.len()
+    pub fn size(&self) -> usize {
+        self.message.len()
     }
 
-    /// Returns the encoding, without copying it.
+    /// Returns the object for a message, without copying it.
     #[must_use]
-    pub fn bytes(&self) -> Bytes {
-        self.encoded.clone()
+    pub fn to_message(&self) -> MessageObject {
+        self.message.clone()
     }
 }
 
@@ -112,12 +111,12 @@ impl Object {
         self.context().covers(dot) && !self.sibling(dot).is_some_and(Sibling::is_tombstone)
     }
 
-    pub(crate) fn encode_without(&self, withheld: &[Dot]) -> Bytes {
+    pub(crate) fn encode_without(&self, withheld: &[Dot]) -> MessageObject {
         let layers: Vec<_> = withheld
             .iter()
             .map(|&dot| WithheldLayer { dot, bytes: self.version_bytes(dot) as u32 })
             .collect();
-        self.filter_versions(|dot| !withheld.contains(dot)).encode_withholding(&layers).into()
+        MessageObject::withholding(&self.filter_versions(|dot| !withheld.contains(dot)), layers)
     }
 
     fn version_bytes(&self, dot: Dot) -> usize {
@@ -134,11 +133,21 @@ pub enum IncomingObject {
     WithoutLayers(ObjectWithoutLayers),
 }
 
-/// A complete object with its encoding.
+/// A complete object with its form in a message.
 #[derive(Clone, Debug)]
 pub struct WholeObject {
     pub object: Object,
-    pub stored: Bytes,
+    pub message: MessageObject,
+}
+
+impl WholeObject {
+    /// Decodes an object that must not withhold layers.
+    ///
+    /// # Errors
+    /// Returns [`DecodeError`] as [`Object::decode`] does.
+    pub fn decode(message: MessageObject) -> Result<Self, DecodeError> {
+        Ok(Self { object: message.decode()?, message })
+    }
 }
 
 /// An object whose sender has withheld layers, although its context covers them.
@@ -166,29 +175,23 @@ pub struct ObjectWithoutLayers {
 }
 
 impl IncomingObject {
-    /// Decodes the result of [`Object::encode`] or [`OutgoingObject::bytes`].
+    /// Decodes an object that may withhold layers.
     ///
     /// # Errors
     /// Returns [`DecodeError`] as [`Object::decode`] does.
-    pub fn decode(bytes: Bytes) -> Result<Self, DecodeError> {
-        let (object, withheld) = Object::decode_withholding(&bytes)?;
+    pub fn decode(message: MessageObject) -> Result<Self, DecodeError> {
+        let (object, withheld) = message.decode_withholding()?;
         Ok(match withheld.is_empty() {
-            true => Self::whole(object, bytes),
-            false => Self::WithoutLayers(ObjectWithoutLayers { object, withheld, size: bytes.len() }),
+            true => Self::Whole(WholeObject { object, message }),
+            false => Self::WithoutLayers(ObjectWithoutLayers { object, withheld, size: message.len() }),
         })
-    }
-
-    /// Creates an incoming object from a complete object and its encoding.
-    #[must_use]
-    pub const fn whole(object: Object, stored: Bytes) -> Self {
-        Self::Whole(WholeObject { object, stored })
     }
 
     /// Returns the encoded size in bytes.
     #[must_use]
-    pub const fn size(&self) -> usize {
+    pub fn size(&self) -> usize {
         match self {
-            Self::Whole(whole) => whole.stored.len(),
+            Self::Whole(whole) => whole.message.len(),
             Self::WithoutLayers(partial) => partial.size,
         }
     }

@@ -15,8 +15,8 @@ use gramme_vclock::{Context, Dot};
 
 use crate::crdt::state::CrdtState;
 use crate::{
-    ConflictResolution, Content, DecodeError, Excerpt, Object, Projection, Rank, Sibling, TimeBounds,
-    Timestamp, ValueView,
+    ConflictResolution, Content, DecodeError, Excerpt, MessageObject, Object, Projection, Rank, Sibling,
+    TimeBounds, Timestamp, UnpreparedObject, ValueView,
 };
 
 /// A key as a reader sees it, with conflicts resolved and expired values hidden.
@@ -292,36 +292,62 @@ impl VisibleObject {
 
     /// Encodes the view for a response.
     #[must_use]
-    pub fn encode(&self) -> EncodedView {
-        EncodedView(self.encoded().encode().into())
+    pub fn encode(&self) -> MessageView {
+        Bytes::from(self.encoded().encode()).into()
     }
 
-    /// Encodes the view as a row of a backup. A restore does not merge rows, but writes their values as new versions.
+    /// Returns the view for a response, and defers its encoding until the response leaves the node.
     #[must_use]
-    pub fn to_backup_row(&self) -> Bytes {
+    pub fn into_message(self) -> MessageView {
+        MessageView(MessageForm::Deferred(Box::new(self)))
+    }
+
+    /// Returns the view as a row of a backup. A restore does not merge rows, but writes their values as new versions.
+    #[must_use]
+    pub fn to_backup_row(&self) -> MessageObject {
         match &self.form {
-            Form::Whole | Form::Excerpt => self.encode().0,
+            Form::Whole | Form::Excerpt => MessageObject::new(&self.object),
             // Copying the versions is much faster than merging them, which the reader of the row does anyway.
-            Form::Merged(merged) => merged.stored.encode().into(),
+            Form::Merged(merged) => MessageObject::new(&merged.stored),
         }
     }
 }
 
-/// An encoded [`VisibleObject`], in the format of a stored object.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct EncodedView(Bytes);
+/// A [`VisibleObject`] in a message, where it has the format of a stored object.
+#[derive(Clone, Debug)]
+pub struct MessageView(MessageForm);
 
-impl EncodedView {
-    /// Returns the number of bytes.
+#[derive(Clone, Debug)]
+enum MessageForm {
+    Encoded(MessageObject),
+    Deferred(Box<VisibleObject>),
+}
+
+impl MessageView {
+    /// Returns the size of the encoding in bytes, which is an estimate if the encoding is deferred.
     #[must_use]
-    pub const fn len(&self) -> usize {
-        self.0.len()
+    pub fn size(&self) -> usize {
+        match &self.0 {
+            MessageForm::Encoded(object) => object.len(),
+            MessageForm::Deferred(view) => view.size(),
+        }
     }
 
-    /// Returns `true` if there are no bytes.
+    /// Returns the number of bytes of a collection that have yet to be encoded.
     #[must_use]
-    pub const fn is_empty(&self) -> bool {
-        self.0.is_empty()
+    pub fn deferred_bytes(&self) -> usize {
+        match &self.0 {
+            MessageForm::Encoded(object) => object.deferred_bytes(),
+            MessageForm::Deferred(view) => view.collection_bytes(),
+        }
+    }
+
+    /// Returns the view for its preparation, if it is encoded.
+    pub const fn as_unprepared(&mut self) -> Option<UnpreparedObject<'_>> {
+        match &mut self.0 {
+            MessageForm::Encoded(object) => Some(object.as_unprepared()),
+            MessageForm::Deferred(_) => None,
+        }
     }
 
     /// Decodes the view.
@@ -329,25 +355,42 @@ impl EncodedView {
     /// # Errors
     /// Returns [`DecodeError`] as [`Object::decode`] does.
     pub fn decode(&self) -> Result<VisibleObject, DecodeError> {
-        Object::decode(&self.0).map(VisibleObject::new)
+        match &self.0 {
+            MessageForm::Encoded(object) => object.decode().map(VisibleObject::new),
+            MessageForm::Deferred(view) => Ok(VisibleObject::clone(view)),
+        }
     }
 }
 
-impl From<Bytes> for EncodedView {
+impl PartialEq for MessageView {
+    fn eq(&self, other: &Self) -> bool {
+        match (&self.0, &other.0) {
+            (MessageForm::Encoded(ours), MessageForm::Encoded(theirs)) => ours == theirs,
+            _ => self.decode() == other.decode(),
+        }
+    }
+}
+
+impl Eq for MessageView {}
+
+impl From<Bytes> for MessageView {
     fn from(bytes: Bytes) -> Self {
-        Self(bytes)
+        Self(MessageForm::Encoded(bytes.into()))
     }
 }
 
-impl Codec for EncodedView {
-    const MIN_SIZE: usize = Bytes::MIN_SIZE;
+impl Codec for MessageView {
+    const MIN_SIZE: usize = MessageObject::MIN_SIZE;
 
     fn encode_to(&self, out: &mut Vec<u8>) {
-        self.0.encode_to(out);
+        match &self.0 {
+            MessageForm::Encoded(object) => object.encode_to(out),
+            MessageForm::Deferred(view) => crate::message::append(view.encoded(), &[], out),
+        }
     }
 
     fn decode_from(input: &mut Bytes) -> Result<Self, gramme_base::DecodeError> {
-        Bytes::decode_from(input).map(Self)
+        Ok(Self(MessageForm::Encoded(MessageObject::decode_from(input)?)))
     }
 }
 

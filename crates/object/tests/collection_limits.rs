@@ -44,8 +44,8 @@ fn documented_numbers_of_members_fit() {
         let member_bytes = (size(60, writes) - size(30, writes)) / 30;
         [MAX_COLLECTION_BYTES, 4 << 20].map(|limit| limit / member_bytes / 1_000)
     };
-    let add: MemberCommand = |name| Command::AddMembers(vec![name]);
-    let set_field: MemberCommand = |name| Command::SetFields(vec![(name, vec![b'v'; 100].into())]);
+    let add: MemberCommand = |name| Command::AddMembers([name].into());
+    let set_field: MemberCommand = |name| Command::SetFields([(name, vec![b'v'; 100].into())].into());
     let set_score: MemberCommand = |name| Command::set_scores(vec![(name, Score::from(1))]);
     let increment: MemberCommand = |name| Command::increment_score(name, Score::from(1));
     assert_eq!(thousands(&[add]), [645, 161]);

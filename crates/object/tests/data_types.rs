@@ -140,12 +140,12 @@ fn command(step: &str) -> Command {
         ["incr", field] => Command::Increment { field: (field != "0").then(|| named("f", field)), by: 1 },
         ["expire", millis] => Command::expire(after(millis)),
         ["persist"] => Command::expire(Expiry::Never),
-        ["hset", field, value] => Command::SetFields(vec![(named("f", field), named("", value))]),
-        ["hdel", field] => Command::RemoveFields(vec![named("f", field)]),
-        ["sadd", member] => Command::AddMembers(vec![named("m", member)]),
-        ["srem", member] => Command::RemoveMembers(vec![named("m", member)]),
+        ["hset", field, value] => Command::SetFields([(named("f", field), named("", value))].into()),
+        ["hdel", field] => Command::RemoveFields([named("f", field)].into()),
+        ["sadd", member] => Command::AddMembers([named("m", member)].into()),
+        ["srem", member] => Command::RemoveMembers([named("m", member)].into()),
         [name @ ("zadd" | "zaddgt" | "zaddlt" | "zaddnx" | "zaddxx"), member, value] => Command::SetScores {
-            members: vec![(named("z", member), score(value))],
+            members: [(named("z", member), score(value))].into(),
             condition: ScoreCondition {
                 if_exists: name.ends_with('x').then_some(name == "zaddxx"),
                 if_greater: name.ends_with('t').then_some(name == "zaddgt"),
@@ -158,13 +158,13 @@ fn command(step: &str) -> Command {
             by: score(by),
             condition: ScoreCondition { if_exists: None, if_greater: Some(name == "zincrgt") },
         },
-        ["zrem", member] => Command::RemoveScores(vec![named("z", member)]),
+        ["zrem", member] => Command::RemoveScores([named("z", member)].into()),
         ["ztrim", max] => Command::RemoveScoreRange(MemberRange::Scores {
             min: ScoreBound::Included(score("-inf")),
             max: ScoreBound::Included(score(max)),
         }),
         ["zpopmin"] => Command::PopScores { count: 1, is_highest: false },
-        ["pfadd", element] => Command::AddToHyperLogLog(vec![named("", element)]),
+        ["pfadd", element] => Command::AddToHyperLogLog([named("", element)].into()),
         ["setbit", offset, value] => Command::BitFields(vec![BitOperation::Set {
             field: BitField::bit(offset.parse().expect("parse number")),
             value: value.parse().expect("parse number"),
@@ -252,10 +252,16 @@ fn patch_encoding_matches_golden_file() {
     let object = play_on(with_patches(), "0 hset 1 a,0 hset 2 b,0 expire 9,0 hdel 1").merged();
     let is_base = |dot| object.sibling(dot).is_some_and(gramme_object::Sibling::is_base);
     let partial =
-        gramme_object::OutgoingObject::without_layers(&object, 0, is_base).expect("has a patch").bytes();
+        gramme_object::OutgoingObject::without_layers(&object, 0, is_base).expect("has a patch").to_message();
     let hex = |bytes: &[u8]| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
-    assert_eq!(hex(&object.encode()) + " " + &hex(&partial), include_str!("golden/patch-1.hex").trim());
-    assert!(Object::decode(&partial).is_err(), "a partial object must never be stored");
+    assert_eq!(
+        hex(&object.encode()) + " " + &hex(&partial.to_bytes()),
+        include_str!("golden/patch-1.hex").trim()
+    );
+    assert!(
+        Object::decode(&partial.to_bytes()).is_err() && partial.decode().is_err(),
+        "a partial object must never be stored"
+    );
     let Ok(IncomingObject::WithoutLayers(decoded)) = IncomingObject::decode(partial) else {
         panic!("the base should be withheld")
     };
@@ -407,7 +413,7 @@ fn set_over_size_limit_can_only_shrink() {
 /// A restore replaces a key, which merges may have grown beyond the highest limit.
 #[test]
 fn only_restore_may_exceed_highest_size_limit() {
-    let fields = Command::SetFields(vec![("f".into(), vec![0; 17 << 20].into())]);
+    let fields = Command::SetFields([("f".into(), vec![0; 17 << 20].into())].into());
     let commands = [Command::Delete, fields];
     assert!(matches!(Replicas::default().run(0, &commands), Err(MutationError::TooLarge { .. })));
     assert!(Replicas { expiry: Some(Expiry::Never), ..Replicas::default() }.run(0, &commands).is_ok());

@@ -154,7 +154,7 @@ fn reads_of_layers_and_excerpts_match_full_sort() {
                 // A long gap makes a walk search again.
                 let names: Vec<_> = (number - 40..number + 40).map(name).collect();
                 model.retain(|name, _| !names.contains(name));
-                Command::RemoveScores(names)
+                Command::RemoveScores(names.into())
             } else {
                 let by = score(rng.random_range(-99..99));
                 let total = model.entry(name(number)).or_default();
@@ -195,7 +195,7 @@ fn scan_returns_each_lasting_field_once_despite_writes() {
         if cursor == 0 {
             break;
         }
-        writer.write(Command::RemoveFields(vec![name(step)])).expect("remove a field");
+        writer.write(Command::RemoveFields([name(step)].into())).expect("remove a field");
         writer.write(set(1_400 + 5 * step..1_405 + 5 * step)).expect("set fields");
     }
     assert!((200..1_500).all(|at| found.get(&name(at)) == Some(&name(-at))));
@@ -270,8 +270,10 @@ fn only_one_writer_folds_large_concurrent_bases() {
         context.new_version.dot = dot;
         context.patches =
             context.patches.filter(|_| may_patch).map(|policy| PatchPolicy { leads: false, ..policy });
-        let outcome = object
-            .apply_commands(&mutation(vec![Command::RemoveScores(vec![name(dot.counter as i32)])]), context);
+        let outcome = object.apply_commands(
+            &mutation(vec![Command::RemoveScores([name(dot.counter as i32)].into())]),
+            context,
+        );
         let Ok(CommandOutcome::Changed(result, _)) = outcome else { panic!("the key should change") };
         result.state
     };
@@ -288,7 +290,7 @@ fn removals_from_collection_above_its_limit_are_patches() {
     let mut writer = Writer::new(Command::AddMembers((0..20_000).map(name).collect()));
     writer.max_bytes = writer.object.collection_bytes() / 2;
     for number in 0..20 {
-        let bytes = writer.write(Command::RemoveMembers(vec![name(number)])).expect("remove a member");
+        let bytes = writer.write(Command::RemoveMembers([name(number)].into())).expect("remove a member");
         assert!((1..4_000).contains(&bytes), "{bytes} bytes");
     }
 }

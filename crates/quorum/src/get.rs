@@ -26,9 +26,8 @@
 //! are the versions of the merged replies. After concurrent writes, no owner may have all of them. The coordinator then sends
 //! one owner the few layers that it lacks, and that owner returns an excerpt of the merge.
 
-use bytes::Bytes;
 use gramme_base::{NodeId, debug_panic, planted};
-use gramme_object::{Excerpt, Object, PartialObject, Projection, ReadObject};
+use gramme_object::{Excerpt, MessageObject, Object, PartialObject, Projection, ReadObject};
 use gramme_vclock::{Context, Dot};
 
 use crate::tracker::{Participant, QuorumTracker, ResponseState, Round};
@@ -77,7 +76,7 @@ pub enum GetAction {
     /// lists. See [`GetFsm::on_excerpt`].
     ///
     /// Call [`GetFsm::on_value_timeout`] after a short delay, so that other owners can be tried.
-    FetchExcerpt { query: DotQuery, merged: Bytes },
+    FetchExcerpt { query: DotQuery, merged: MessageObject },
     /// The read coordinator must wait for a large value that all replies so far have omitted but a pending
     /// reply may contain.
     ///
@@ -211,7 +210,7 @@ enum ValueWait {
 #[derive(Clone, Debug)]
 enum ExcerptSource {
     Unasked,
-    /// The owner has answered or failed, or another one could not take an excerpt.
+    /// The owner has answered or failed.
     Finished,
     /// The owner was sent these merged replies, and has not answered.
     Asked(Box<PartialObject>),
@@ -239,6 +238,10 @@ pub struct GetFsm {
     /// dot query.
     from_queries: Vec<Dot>,
     value_wait: ValueWait,
+    /// The owner that was chosen to send the values, if it has omitted one because of its size.
+    huge_value_source: Option<NodeId>,
+    /// Whether an owner could not take an excerpt. The others would refuse too, so the values must not wait for them.
+    is_excerpt_refused: bool,
     /// The part of a collection that the client needs, or `None` if it needs the whole object.
     projection: Option<Projection>,
     /// The excerpts that replicas have sent, each with the versions from which it was taken.
@@ -260,6 +263,8 @@ impl GetFsm {
             session,
             from_queries,
             value_wait: ValueWait::NotStarted,
+            huge_value_source: None,
+            is_excerpt_refused: false,
             projection: None,
             excerpts: Vec::new(),
             deadline_passed: false,
@@ -401,6 +406,33 @@ impl GetFsm {
     pub fn has_received(&self, node: NodeId, dot: Dot) -> bool {
         self.responses()
             .any(|(participant, response)| participant.node == node && response.object.has_received(dot))
+    }
+
+    /// Records that even the owner that was chosen to send the values has omitted one, and sent no excerpt. It is then
+    /// fetched from that owner, without a wait for other replies. Call this before passing on the reply.
+    pub const fn expect_huge_value(&mut self, source: NodeId) {
+        self.huge_value_source = Some(source);
+        self.is_excerpt_refused = true;
+        self.value_wait = ValueWait::Expired;
+    }
+
+    /// Returns the size of the values that have been requested and are still missing, in bytes. Replies state only the
+    /// sizes of layers, so a huge value of another kind counts as `max_value_bytes`.
+    #[must_use]
+    pub fn fetched_bytes(&self, max_value_bytes: usize) -> usize {
+        let merged = self.merged();
+        let is_fetched = |dot| self.responses().any(|(_, response)| response.fetched.contains(&dot));
+        match merged.layer_bytes(|dot| merged.missing().contains(&dot) && is_fetched(dot)) {
+            0 if self.huge_value_source.is_some() => max_value_bytes,
+            bytes => bytes,
+        }
+    }
+
+    /// Returns `true` if `node` has yet to answer a request for values.
+    #[must_use]
+    pub fn is_fetching_from(&self, node: NodeId) -> bool {
+        self.responses()
+            .any(|(participant, response)| participant.node == node && response.pending_fetches > 0)
     }
 
     /// Returns the context of the merged replies.
@@ -798,14 +830,7 @@ impl GetFsm {
         {
             abandon(participant, failure);
         }
-        // The other owners would refuse too, so the values must not wait for them.
-        if matches!(reply, GetReply::Object(_)) && extras.excerpt.is_none() {
-            for participant in &mut self.tracker.participants {
-                if let Some(ResponseState::Ok(response)) = &mut participant.response {
-                    response.excerpt_source = ExcerptSource::Finished;
-                }
-            }
-        }
+        self.is_excerpt_refused |= matches!(reply, GetReply::Object(_)) && extras.excerpt.is_none();
         if let (GetReply::Object(current), Some(excerpt)) = (reply, &extras.excerpt)
             && !self.has_responded()
             && self.is_satisfied()
@@ -831,7 +856,11 @@ impl GetFsm {
         if self.has_responded() && self.skips_repair() {
             return GetAction::Wait;
         }
-        self.next_fetch()
+        match self.next_fetch() {
+            // A replica that has yet to reply may become another source, so the delay starts again.
+            GetAction::Wait if !self.tracker.is_complete() => GetAction::FetchValues(Vec::new()),
+            action => action,
+        }
     }
 
     /// Returns the next request for the data that the replies have omitted, or waits if all suitable replicas have been asked.
@@ -868,7 +897,7 @@ impl GetFsm {
     /// Returns the unasked owner that lacks the fewest bytes of `merged`. Those bytes are transferred twice, so there is
     /// none if fetching all missing values is cheaper.
     fn best_excerpt_source(&self, merged: &PartialObject) -> Option<NodeId> {
-        self.projection.as_ref()?;
+        self.projection.as_ref().filter(|_| !self.is_excerpt_refused)?;
         let suitable = self.responses().filter(|(participant, response)| {
             matches!(response.excerpt_source, ExcerptSource::Unasked)
                 && response.ineligible.is_none()
@@ -906,8 +935,9 @@ impl GetFsm {
     /// Fetches each of the `missing` values from one replica that omitted it and has not been asked for it.
     fn fetch_values(&mut self, mut missing: Vec<Dot>) -> GetAction {
         let mut queries = Vec::new();
-        for participant in &mut self.tracker.participants {
-            let Some(ResponseState::Ok(response)) = &mut participant.response else { continue };
+        let sources: Vec<NodeId> = self.huge_value_source.into_iter().chain(self.participants()).collect();
+        for node in sources {
+            let Some(response) = self.response_mut(node) else { continue };
             let (dots, rest) = missing
                 .into_iter()
                 .partition(|dot| response.object.missing().contains(dot) && !response.fetched.contains(dot));
@@ -915,7 +945,7 @@ impl GetFsm {
             if !Vec::is_empty(&dots) {
                 response.fetched.extend(&dots);
                 response.pending_fetches = response.pending_fetches.saturating_add(1);
-                queries.push(DotQuery { node: participant.node, dots });
+                queries.push(DotQuery { node, dots });
             }
         }
         if queries.is_empty() { GetAction::Wait } else { GetAction::FetchValues(queries) }
@@ -927,7 +957,10 @@ impl GetFsm {
     }
 
     fn is_fetching_excerpt(&self) -> bool {
-        self.responses().any(|(_, response)| matches!(response.excerpt_source, ExcerptSource::Asked(_)))
+        !self.is_excerpt_refused
+            && self
+                .responses()
+                .any(|(_, response)| matches!(response.excerpt_source, ExcerptSource::Asked(_)))
     }
 }
 

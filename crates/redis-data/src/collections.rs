@@ -2,6 +2,8 @@
 
 use std::collections::BTreeSet;
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use gramme_object::{Collection, Command, CommandError, Float, Page, Selector, ValueView, parse_integer};
 use gramme_resp::Reply;
@@ -69,8 +71,8 @@ pub(crate) fn in_redis_order(members: impl Iterator<Item = Bytes>) -> std::vec::
 
 /// Builds the execution plan of a Redis write command whose arguments after the key are hash fields or set
 /// members.
-pub(crate) fn with_names(args: &mut Args<'_>, command: fn(Vec<Bytes>) -> Command) -> Outcome<Plan> {
-    Ok(Plan::write(args.key()?, command(args.rest()), passthrough))
+pub(crate) fn with_names(args: &mut Args<'_>, command: fn(Arc<[Bytes]>) -> Command) -> Outcome<Plan> {
+    Ok(Plan::write(args.key()?, command(args.rest().into()), passthrough))
 }
 
 pub(crate) fn hset(args: &mut Args<'_>, render: Render) -> Outcome<Plan> {
@@ -221,7 +223,7 @@ pub(crate) fn hsetex(args: &mut Args<'_>) -> Outcome<Derived> {
                 return Ok(Reply::Integer(0).into());
             }
         }
-        Ok(Effect { commands: vec![Command::SetFields(fields.clone())], reply: Reply::Integer(1) })
+        Ok(Effect { commands: vec![Command::SetFields(fields.clone().into())], reply: Reply::Integer(1) })
     }))
 }
 
@@ -235,7 +237,7 @@ pub(crate) fn hgetdel(args: &mut Args<'_>) -> Outcome<Derived> {
         let values =
             names.iter().map(|name| Lookup::FieldValue.reply(hash.filter(|_| removed.insert(name)), name));
         let reply = Reply::Array(values.collect::<Outcome<_>>()?);
-        Ok(Effect { commands: vec![Command::RemoveFields(names.clone())], reply })
+        Ok(Effect { commands: vec![Command::RemoveFields(names.clone().into())], reply })
     }))
 }
 

@@ -124,7 +124,7 @@ impl Request {
     fn send(&self, local: &mut ShardContext<'_>, hashed_key: &HashedKey) -> RequestId {
         let id = local.cx.next_request_id();
         let header = request_header(local.cluster, hashed_key.partition);
-        let hint = Hint { header, key: hashed_key.key.clone(), object: self.object.bytes() };
+        let hint = Hint { header, key: hashed_key.key.clone(), object: self.object.to_message() };
         local.cx.send(self.owner, id, DELIVERY_TIMEOUT_US, PeerMessage::Hint(hint));
         id
     }

@@ -2,10 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use bytes::Bytes;
 use gramme_api::{HashedKey, Namespace, ScanBound, digest_of};
 use gramme_base::planted;
-use gramme_object::{DecodeError, IncomingObject, Key, Object, OutgoingObject, ReplyObject, limits};
+use gramme_object::{DecodeError, IncomingObject, Key, MessageObject, OutgoingObject, ReplyObject, limits};
 use gramme_ring::change::LayoutId;
 use gramme_ring::{KeyHash, NodeId, PartitionId};
 use gramme_step::{
@@ -125,7 +124,7 @@ impl ShardContext<'_> {
         &mut self,
         header: &RequestHeader,
         hashed_key: &HashedKey,
-        stored: Bytes,
+        stored: MessageObject,
     ) -> Result<IncomingObject, ReplicaStatus> {
         self.admit(header, hashed_key)?;
         if !self.store.owns(hashed_key.partition) {
@@ -154,7 +153,12 @@ impl ShardContext<'_> {
     }
 
     /// Merges a row that a peer sent in `epoch`, like a repair that needs no reply.
-    pub fn merge_late_row(&mut self, epoch: LayoutId, key: Key, stored: Bytes) -> Result<(), ReplicaStatus> {
+    pub fn merge_late_row(
+        &mut self,
+        epoch: LayoutId,
+        key: Key,
+        stored: MessageObject,
+    ) -> Result<(), ReplicaStatus> {
         let hashed_key = self.cluster.map.hash_key(key);
         let header = request_header(self.cluster, hashed_key.partition);
         if epoch != header.epoch {
@@ -281,7 +285,7 @@ impl ShardContext<'_> {
                 self.cx.stats.values_omitted += partial.missing().len() as u64;
                 ReadReply::partial(header, partial, extras)
             }
-            None => ReadReply::new(header, ReplyObject::from_stored(object, stored), extras),
+            None => ReadReply::new(header, ReplyObject::new(object, stored.into_message()), extras),
         };
         self.cx.respond(reply_to, PeerMessage::ReadReply(reply));
     }
@@ -295,9 +299,9 @@ impl ShardContext<'_> {
     /// Sends the reply to a write, repair, hint or other request that was waiting for a commit.
     pub fn respond_write(&mut self, writer: WriteWaiter, status: ReplicaStatus, rejection: Rejection) {
         let (superseded, object, missing_layers) = match rejection {
-            Rejection::None => (Vec::new(), Bytes::new(), Vec::new()),
+            Rejection::None => (Vec::new(), MessageObject::default(), Vec::new()),
             Rejection::Superseded { dots, object } => (dots, object, Vec::new()),
-            Rejection::MissingLayers(dots) => (Vec::new(), Bytes::new(), dots),
+            Rejection::MissingLayers(dots) => (Vec::new(), MessageObject::default(), dots),
         };
         let (reply_to, partition, position) = match writer {
             WriteWaiter::Peer { reply_to, partition, position, .. } => (reply_to, partition, position),
@@ -356,7 +360,7 @@ impl ShardContext<'_> {
 }
 
 /// Decodes the object of a write, repair or hint.
-pub fn decode_incoming(key: &Key, stored: Bytes) -> Result<IncomingObject, ReplicaStatus> {
+pub fn decode_incoming(key: &Key, stored: MessageObject) -> Result<IncomingObject, ReplicaStatus> {
     match IncomingObject::decode(stored) {
         Ok(IncomingObject::WithoutLayers(_)) if key.is_strict() => Err(ReplicaStatus::Rejected),
         decoded => decoded.map_err(|_| ReplicaStatus::Rejected),
@@ -406,7 +410,7 @@ impl ShardContext<'_> {
             let is_inline = stored.len() < MAX_REPLY_BYTES && !self.store.is_staged(self.cx, &hashed_key);
             scan.rows
                 .rows
-                .push((hashed_key.key, if is_inline { stored.encoded() } else { Default::default() }));
+                .push((hashed_key.key, if is_inline { stored.into_message() } else { Default::default() }));
         }
         let ends = through.into_iter().chain(scan.rows.through.take());
         scan.rows.through = ends.min_by(|one, other| scan.key_range.order(one, other));
@@ -539,8 +543,9 @@ impl ShardContext<'_> {
                 continue;
             }
             let is_held = |dot| theirs.get(key).is_some_and(|row| row.context.covers(dot));
-            let partial = OutgoingObject::without_layers(&object, 0, is_held).map(|partial| partial.bytes());
-            let size = partial.as_ref().map_or_else(|| stored.len(), Bytes::len);
+            let partial =
+                OutgoingObject::without_layers(&object, 0, is_held).map(|partial| partial.to_message());
+            let size = partial.as_ref().map_or_else(|| stored.len(), MessageObject::len);
             if let Some(last) = last.filter(|_| bytes + size > MAX_REPLY_BYTES) {
                 // The rest is compared in a later request.
                 through = ScanBound::at(last);
@@ -548,7 +553,7 @@ impl ShardContext<'_> {
             }
             last = Some(hashed_key);
             bytes += size;
-            objects.push((key.clone(), partial.unwrap_or_else(|| stored.encoded())));
+            objects.push((key.clone(), partial.unwrap_or_else(|| stored.clone().into_message())));
         }
         // A former owner only sends data and never requests any.
         let is_missing = |key: &Key| is_owned && through.covers(&self.cluster.map.hash_key(key.clone()));
@@ -580,15 +585,15 @@ impl ShardContext<'_> {
 /// how far the comparison reached.
 #[derive(Default)]
 struct ComparisonResult {
-    objects: Vec<(Key, Bytes)>,
+    objects: Vec<(Key, MessageObject)>,
     missing_keys: Vec<Key>,
     through: ScanBound,
     is_corrupt: bool,
 }
 
 /// Returns the digest of a stored row's versions, or `None` if it has no versions.
-pub fn digest(hashed_key: &HashedKey, stored: &Bytes) -> Result<Option<u128>, DecodeError> {
-    let object = Object::decode(stored)?;
+pub fn digest(hashed_key: &HashedKey, stored: &MessageObject) -> Result<Option<u128>, DecodeError> {
+    let object = stored.decode()?;
     Ok((!object.versions().is_empty()).then(|| digest_of(&hashed_key.key, &object).0))
 }
 

@@ -167,7 +167,9 @@ impl CrdtModel {
         let by = 1 << (2 * number);
         let command = match (op, self.workload) {
             (ModelOp::Add, Workload::Counter | Workload::Collected) => Command::Increment { field: None, by },
-            (ModelOp::Add, _) if self.sets_field(number) => Command::SetFields(vec![(name(number), name(0))]),
+            (ModelOp::Add, _) if self.sets_field(number) => {
+                Command::SetFields([(name(number), name(0))].into())
+            }
             (ModelOp::Add, Workload::CountingField | Workload::CrashLoop) => increment_field(by),
             (ModelOp::Add, Workload::SortedSet) => Command::set_scores(vec![(name(number), score(number))]),
             (ModelOp::Add, Workload::Scores) => {
@@ -177,12 +179,12 @@ impl CrdtModel {
                 let bound = ScoreBound::Included(score(other));
                 Command::RemoveScoreRange(MemberRange::Scores { min: bound, max: bound })
             }
-            (ModelOp::Remove(other), Workload::SortedSet) => Command::RemoveScores(vec![name(other)]),
-            (ModelOp::Add, _) => Command::AddMembers(vec![name(number)]),
+            (ModelOp::Remove(other), Workload::SortedSet) => Command::RemoveScores([name(other)].into()),
+            (ModelOp::Add, _) => Command::AddMembers([name(number)].into()),
             (ModelOp::Remove(other), Workload::Hash | Workload::CrashLoop) => {
-                Command::RemoveFields(vec![name(other)])
+                Command::RemoveFields([name(other)].into())
             }
-            (ModelOp::Remove(other), _) => Command::RemoveMembers(vec![name(other)]),
+            (ModelOp::Remove(other), _) => Command::RemoveMembers([name(other)].into()),
             (ModelOp::Collect, _) => Command::Set {
                 content: Content::from_body(b"0"),
                 expiry: None,

@@ -42,7 +42,7 @@ impl Routine {
                 let current = read(write, field.as_ref()).and_then(|text| parse_integer(&text));
                 let sum = current.unwrap_or(0) + 1;
                 let command = match field {
-                    Some(field) => Command::SetFields(vec![(field.clone(), sum.to_string().into())]),
+                    Some(field) => Command::SetFields([(field.clone(), sum.to_string().into())].into()),
                     None => Command::set(Content::from_body(sum.to_string().as_bytes()), Expiry::Never),
                 };
                 vec![write.run(&command).map(|_| Reply::Number(sum))]

@@ -179,17 +179,17 @@ fn command(words: &[&str]) -> Option<Command> {
         ["HINCRBY", _, field, by] => Command::Increment { field: Some(bytes(field)), by: number(by) as i64 },
         ["EXPIRE", _, seconds] => Command::expire(after(seconds)),
         ["PERSIST", _] => Command::expire(Expiry::Never),
-        ["HSET", _, field, value] => Command::SetFields(vec![(bytes(field), bytes(value))]),
-        ["HDEL", _, field] => Command::RemoveFields(vec![bytes(field)]),
-        ["SADD", _, member] => Command::AddMembers(vec![bytes(member)]),
-        ["SREM", _, member] => Command::RemoveMembers(vec![bytes(member)]),
+        ["HSET", _, field, value] => Command::SetFields([(bytes(field), bytes(value))].into()),
+        ["HDEL", _, field] => Command::RemoveFields([bytes(field)].into()),
+        ["SADD", _, member] => Command::AddMembers([bytes(member)].into()),
+        ["SREM", _, member] => Command::RemoveMembers([bytes(member)].into()),
         ["ZADD", _, order, "INCR", by, member] => Command::IncrementScore {
             member: bytes(member),
             by: score(by),
             condition: ScoreCondition { if_exists: None, if_greater: Some(order == "GT") },
         },
         ["ZADD", _, ref options @ .., value, member] => Command::SetScores {
-            members: vec![(bytes(member), score(value))],
+            members: [(bytes(member), score(value))].into(),
             condition: ScoreCondition {
                 if_exists: None,
                 if_greater: options.first().map(|option| *option == "GT"),
@@ -197,7 +197,7 @@ fn command(words: &[&str]) -> Option<Command> {
             count_changed: false,
         },
         ["ZINCRBY", _, by, member] => Command::increment_score(bytes(member), score(by)),
-        ["ZREM", _, member] => Command::RemoveScores(vec![bytes(member)]),
+        ["ZREM", _, member] => Command::RemoveScores([bytes(member)].into()),
         ["ZREMRANGEBYSCORE", _, min, max] => Command::RemoveScoreRange(MemberRange::Scores {
             min: ScoreBound::Included(score(min)),
             max: ScoreBound::Included(score(max)),

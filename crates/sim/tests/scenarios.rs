@@ -306,8 +306,9 @@ fn routed_puts_are_combined_across_nodes() {
 /// A command that would exceed the size limit fails alone, although it was combined with others.
 #[test]
 fn oversized_command_does_not_fail_its_batch() {
-    let set =
-        |field: &'static str, bytes: usize| Command::SetFields(vec![(field.into(), vec![0; bytes].into())]);
+    let set = |field: &'static str, bytes: usize| {
+        Command::SetFields([(field.into(), vec![0; bytes].into())].into())
+    };
     let mut cluster = Scenario::crdts(3).without_routing();
     let fill = cluster.command(0, "key", set("fill", limits::DEFAULT_MAX_VALUE_BYTES - 50_000), 1_000);
     assert_eq!(cluster.wait_for_replies(fill), replied(1));
@@ -343,9 +344,9 @@ fn counter_does_not_grow_with_rolling_restarts() {
 /// The retry of a removal finds nothing to remove on its coordinator, and must still reach W replicas.
 #[test]
 fn retried_removal_is_replicated_before_it_is_acknowledged() {
-    let remove = || Command::RemoveMembers(vec!["eve".into()]);
+    let remove = || Command::RemoveMembers(["eve".into()].into());
     let mut cluster = Scenario::crdts(3).without_routing();
-    let put = cluster.command(0, "key", Command::AddMembers(vec!["eve".into()]), 1_000);
+    let put = cluster.command(0, "key", Command::AddMembers(["eve".into()].into()), 1_000);
     assert_eq!(cluster.wait_for_replies(put), replied(1));
     cluster.wait(100_000);
     for (name, from, to) in
@@ -448,7 +449,7 @@ fn put_text(text: &str) -> WriteOp {
 }
 
 fn add_member(member: &'static str) -> WriteOp {
-    WriteOp::Commands(vec![Command::AddMembers(vec![member.into()])])
+    WriteOp::Commands(vec![Command::AddMembers([member.into()].into())])
 }
 
 #[track_caller]

@@ -104,6 +104,13 @@ impl Limits {
         self.patch_base_bytes / 4
     }
 
+    /// Returns the size in bytes above which no first reply to a read has a value. The transfer of such a value would
+    /// look like a slow owner, so the coordinator requests it separately and waits longer.
+    #[must_use]
+    pub const fn huge_value_bytes(&self) -> u32 {
+        self.large_value_bytes.saturating_mul(256)
+    }
+
     /// Returns the number of bytes of a collection that a write may process within a step.
     #[must_use]
     pub const fn inline_write_bytes(&self) -> usize {

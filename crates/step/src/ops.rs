@@ -5,7 +5,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 use gramme_api::{HashedKey, Namespace, ScanBound, Scope, digest_of};
 use gramme_merkle::Digest;
-use gramme_object::{Ballot, IncomingObject, Key, Object, PartialObject, StoredObject, WholeObject};
+use gramme_object::{
+    Ballot, IncomingObject, Key, MessageObject, Object, PartialObject, StoredObject, WholeObject,
+};
 use gramme_quorum::ReplicaPosition;
 use gramme_ring::change::LayoutId;
 use gramme_ring::{NodeId, PartitionId};
@@ -146,7 +148,7 @@ impl ObjectSnapshot {
     }
 
     /// Returns the merge of the object with the encoded `replies` of other replicas, or `None` if a layer is missing.
-    fn merged_with(&self, replies: &Bytes) -> Option<Object> {
+    fn merged_with(&self, replies: &MessageObject) -> Option<Object> {
         let superseded = &self.extras.as_ref()?.superseded;
         let replies = IncomingObject::decode(replies.clone()).ok()?;
         let mut merged = replies.complete(&self.object, |dot| superseded.contains(&dot)).ok()?;
@@ -374,7 +376,7 @@ impl KeyOp {
     pub fn bytes(&self) -> u64 {
         match self {
             Self::Strict { write: None, .. } => 0,
-            Self::Strict { write: Some(incoming), .. } => incoming.stored.len() as u64,
+            Self::Strict { write: Some(incoming), .. } => incoming.message.len() as u64,
             Self::Merge { incoming, .. } => incoming.size() as u64,
             Self::DeleteHint(stored) => stored.len() as u64,
             Self::DropSuperseded { .. }
@@ -421,7 +423,7 @@ pub enum Rejection {
     /// object that superseded them, which the sender must merge before dropping them.
     Superseded {
         dots: Vec<Dot>,
-        object: Bytes,
+        object: MessageObject,
     },
     /// The replica lacks these withheld layers, and has stored nothing.
     MissingLayers(Vec<Dot>),

@@ -16,7 +16,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use gramme_base::NodeId;
 use quinn::{ConnectionError, ReadError, RecvStream, SendStream, Side, VarInt};
-use tokio::sync::{Semaphore, mpsc, watch};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
 use tokio::time::Instant;
 
 use crate::client_limits::{BytePermit, ByteSemaphore, ClientPools, ConnectionPermit};
@@ -116,6 +116,43 @@ pub enum ConnectionEvent {
 #[derive(Debug)]
 pub struct RecvPermit {
     _permits: (BytePermit, Option<BytePermit>),
+}
+
+/// Room for one large frame in a connection's send queue. Dropping it releases the room.
+#[derive(Debug)]
+pub struct SendPermit {
+    connection: Connection,
+    own: BytePermit,
+    shared: Option<BytePermit>,
+}
+
+impl SendPermit {
+    /// Queues the frame, which is sent on its own stream.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`SendError`] if the frame is too large or the connection has closed.
+    pub fn send(self, priority: Priority, frame: Frame) -> Result<(), SendError> {
+        self.send_guarded(priority, frame, None)
+    }
+
+    fn send_guarded(
+        self,
+        priority: Priority,
+        frame: Frame,
+        guard: Option<SendGuard>,
+    ) -> Result<(), SendError> {
+        if frame.size() > MAX_FRAME_BYTES {
+            return Err(SendError::TooLarge);
+        }
+        let Self { connection, own, shared } = self;
+        connection.inner.is_used.store(true, Ordering::Relaxed);
+        let queue = match priority {
+            Priority::Control | Priority::Foreground => &connection.inner.large_foreground,
+            Priority::Background => &connection.inner.large_background,
+        };
+        queue.send((frame, (own, shared, guard))).map_err(|_| SendError::Closed)
+    }
 }
 
 /// A connection to another node or client. Cheap to clone.
@@ -314,10 +351,21 @@ impl Connection {
         frame: Frame,
         guard: Option<SendGuard>,
     ) -> Result<(), SendError> {
-        if frame.size() > MAX_FRAME_BYTES {
+        self.reserve_large(frame.size())?.send_guarded(priority, frame, guard)
+    }
+
+    /// Reserves room in the send queue for a large frame of about `size` bytes, which can then be encoded elsewhere.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`SendError`] if such a frame could not be queued.
+    pub fn reserve_large(&self, size: usize) -> Result<SendPermit, SendError> {
+        if size > MAX_FRAME_BYTES {
             return Err(SendError::TooLarge);
         }
-        let size = frame.size();
+        if self.inner.large_foreground.is_closed() {
+            return Err(SendError::Closed);
+        }
         let queued = self.inner.large_send_memory.used_bytes();
         let own = self.inner.large_send_memory.try_acquire(size).ok_or(SendError::Busy)?;
         let shared = match (&self.inner.client_limits, &self.inner.peer_pools) {
@@ -331,11 +379,7 @@ impl Connection {
             }
             (None, None) => None,
         };
-        let queue = match priority {
-            Priority::Control | Priority::Foreground => &self.inner.large_foreground,
-            Priority::Background => &self.inner.large_background,
-        };
-        queue.send((frame, (own, shared, guard))).map_err(|_| SendError::Closed)
+        Ok(SendPermit { connection: self.clone(), own, shared })
     }
 
     /// Returns how long the peer has left sent data unacknowledged.
@@ -585,7 +629,7 @@ async fn read_stream(
         }
         // Nothing is read while this waits, which applies backpressure to the sender and keeps memory
         // bounded.
-        if deliver(&connection, frames, priority, &events).await.is_err() {
+        if deliver(&connection, frames, priority, None, &events).await.is_err() {
             return;
         }
     }
@@ -595,10 +639,14 @@ async fn read_stream(
 struct ReceiverClosed;
 
 /// Sends received frames to the event channel, after waiting for memory in the pools for `priority`.
+///
+/// A node may need a long time for a large frame, which would fill the pool that all peers share. Such a frame keeps its
+/// connection's `slot` instead.
 async fn deliver(
     connection: &Connection,
     frames: Vec<Frame>,
     priority: Priority,
+    mut slot: Option<OwnedSemaphorePermit>,
     events: &mpsc::Sender<ConnectionEvent>,
 ) -> Result<(), ReceiverClosed> {
     let bytes = frames.iter().map(Frame::size).sum::<usize>();
@@ -609,6 +657,7 @@ async fn deliver(
     };
     let own = semaphore.acquire(bytes).await.ok_or(ReceiverClosed)?;
     let shared = match &connection.inner.peer_pools {
+        Some(_) if slot.is_some() => slot.take(),
         Some(pools) if priority != Priority::Control => pools.unhandled_memory.acquire(bytes).await,
         _ => None,
     };
@@ -707,17 +756,16 @@ async fn receive_large(connection: Connection, events: mpsc::Sender<ConnectionEv
     // handled.
     let semaphore = Arc::new(Semaphore::new(MAX_CONCURRENT_LARGE_FRAMES));
     loop {
-        let Ok(permit) = Arc::clone(&semaphore).acquire_owned().await else { return };
+        let Ok(slot) = Arc::clone(&semaphore).acquire_owned().await else { return };
         let Ok(stream) = connection.inner.quic.accept_uni().await else { return };
         let connection = connection.clone();
         let events = events.clone();
         tokio::spawn(async move {
-            let _slot = permit;
             match tokio::time::timeout(large_frame_timeout(&connection), read_large(&connection, stream))
                 .await
             {
                 Ok(Ok((frame, _permit))) => {
-                    drop(deliver(&connection, vec![frame], Priority::Background, &events).await);
+                    drop(deliver(&connection, vec![frame], Priority::Background, Some(slot), &events).await);
                 }
                 Ok(Err(LargeError::Violation(reason))) => connection.abort(PROTOCOL_VIOLATION, &reason),
                 Ok(Err(LargeError::Broken)) => {}

@@ -13,7 +13,7 @@ use crate::settings::{MAX_QUEUED_LARGE_BYTES, SEND_BUFFER_BYTES};
 pub(crate) struct PeerPools {
     /// The memory pool for frames that are queued for sending.
     pub(crate) send_memory: ByteSemaphore,
-    /// The memory pool for received frames that have not been handled yet.
+    /// The memory pool for received frames that have not been handled yet, except for large frames.
     pub(crate) unhandled_memory: ByteSemaphore,
     /// The capacity of each of a connection's two data buffers. As much again can be in the process of being written.
     pub(crate) buffer_bytes: usize,

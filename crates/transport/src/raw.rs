@@ -10,6 +10,7 @@
 pub use crate::client::Client;
 pub use crate::connection::{
     Connection, ConnectionEvent, ConnectionId, EXPIRED_REASON, Priority, RETIRED_CA_REASON, RecvPermit,
+    SendPermit,
 };
 pub use crate::connector::Connector;
 pub use crate::endpoint::Endpoint;

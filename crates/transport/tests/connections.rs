@@ -356,11 +356,16 @@ async fn unhandled_frames_of_peers_wait_for_memory() {
     b.endpoint.set_peer_memory(1 << 20);
     let connection = a.endpoint.connect(b.address(), Protocol::Node, b.node).await.expect("a connection");
     b.wait_established().await;
-    for id in 0..2 {
-        connection.send(request(id, 200 << 10)).expect("room");
+    // Four frames of either size fit, so large ones take no memory from small ones.
+    let mut unhandled = Vec::new();
+    for size in [1 << 20, 60 << 10] {
+        for id in 0..4 {
+            connection.send(request(id, size)).expect("room");
+            unhandled.push(b.next().await);
+        }
+        connection.send(request(4, size)).expect("room");
+        assert!(tokio::time::timeout(Duration::from_millis(200), b.frames()).await.is_err());
+        unhandled.pop();
+        unhandled.push(b.next().await);
     }
-    let first = b.next().await;
-    assert!(tokio::time::timeout(Duration::from_millis(200), b.frames()).await.is_err());
-    drop(first);
-    assert_eq!(b.frames().await.1.len(), 1);
 }

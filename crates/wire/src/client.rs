@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use gramme_index::{Query, Term};
-use gramme_object::{EncodedView, Expiry, Key, Rank, Replies, WriteOp};
+use gramme_object::{Expiry, Key, MessageView, Rank, Replies, WriteOp};
 use gramme_quorum::{GetError, GetOptions, PutError, PutOptions, Receipt};
 use gramme_ring::{Layout, NodeId};
 
@@ -38,7 +38,7 @@ messages! {
         /// The opaque causal context to pass to a later put of this key.
         pub context: Bytes,
         /// The key's versions, encoded as a stored object.
-        pub object: EncodedView,
+        pub object: MessageView,
     }
 
     /// The reply to [`Get`].
@@ -142,7 +142,7 @@ messages! {
         /// The replica acknowledgments received by the time of the reply.
         pub receipt: Receipt,
         /// The key's versions, encoded as a stored object, if `return_body` was set.
-        pub object: Option<EncodedView>,
+        pub object: Option<MessageView>,
         pub replies: Replies,
         /// The fencing token of a strict key after the put, if the key has a version.
         pub token: Option<Rank>,

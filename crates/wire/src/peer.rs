@@ -12,7 +12,10 @@ mod strict;
 
 use bytes::Bytes;
 use gramme_base::ClusterVersion;
-use gramme_object::{EncodedView, Excerpt, Key, Mutation, Projection, Rank, Replies, Timestamp};
+use gramme_object::{
+    Excerpt, Key, MessageObject, MessageView, Mutation, Projection, Rank, Replies, Timestamp,
+    UnpreparedObject,
+};
 use gramme_quorum::{GetOptions, PutError, PutOptions, Receipt, ReplicaPosition};
 use gramme_ring::{NodeId, PartitionId, change::LayoutId};
 use gramme_vclock::{Context, Dot};
@@ -69,7 +72,7 @@ messages! {
         pub known: Option<Context>,
         /// The merged replies of several replicas, without the layers that the recipient has. If set, the excerpt must
         /// describe their merge with the recipient's versions. Nothing is stored.
-        pub merged: Option<Bytes>,
+        pub merged: Option<MessageObject>,
         /// The part of a collection that the client needs. The replica may send an excerpt in place of its large
         /// values, even if `omit_above_bytes` is 0.
         pub projection: Option<Projection>,
@@ -110,7 +113,7 @@ messages! {
         /// The keys and their stored objects.
         ///
         /// An object is empty if it is not durable yet or is very large. A fallback may return a key twice.
-        pub rows: Vec<(Key, Bytes)>,
+        pub rows: Vec<(Key, MessageObject)>,
         /// The key up to which a replica's rows for a range query are complete, or `None` if there are no
         /// further rows.
         pub through: Option<Key>,
@@ -154,9 +157,9 @@ messages! {
         pub durability: Durability,
         /// The dot of the new version.
         pub dot: Dot,
-        /// The state to merge, encoded as a stored object: the new version, the context that it supersedes,
+        /// The state to merge: the new version, the context that it supersedes,
         /// and possibly its siblings.
-        pub object: Bytes,
+        pub object: MessageObject,
     }
 
     /// A read repair request, which sends a key's state to a stale replica.
@@ -166,8 +169,8 @@ messages! {
         /// The slot among the key's replicas that the recipient fills for this repair, given as a replica set
         /// and an index in it.
         pub position: ReplicaPosition,
-        /// The state to merge, encoded as a stored object.
-        pub object: Bytes,
+        /// The state to merge.
+        pub object: MessageObject,
     }
 
     /// The reply to [`Write`] and [`Repair`].
@@ -178,9 +181,9 @@ messages! {
         pub position: ReplicaPosition,
         /// The versions in the request that the replica has already seen superseded.
         pub superseded: Vec<Dot>,
-        /// The replica's versions that superseded the written ones, encoded as a stored object. Empty if
+        /// The replica's versions that superseded the written ones. Empty if
         /// those were garbage-collected. The layers that the sender of the request has are withheld.
-        pub object: Bytes,
+        pub object: MessageObject,
         /// The withheld layers that the replica lacks, if the status is [`ReplicaStatus::MissingLayers`].
         pub missing_layers: Vec<Dot>,
     }
@@ -226,7 +229,7 @@ messages! {
         /// The replica acknowledgments received by the time of the reply.
         pub receipt: Receipt,
         /// The key as a reader sees it after the put, if `return_body` was set.
-        pub object: Option<EncodedView>,
+        pub object: Option<MessageView>,
         /// The dot of the version that the put created, or `None` if its CRDT commands left the key
         /// unchanged.
         pub dot: Option<Dot>,
@@ -417,8 +420,8 @@ messages! {
     pub struct Hint {
         pub header: RequestHeader,
         pub key: Key,
-        /// The state to merge, encoded as a stored object.
-        pub object: Bytes,
+        /// The state to merge.
+        pub object: MessageObject,
     }
 
     /// The reply to [`Hint`].
@@ -605,6 +608,59 @@ impl PeerMessage {
             Self::CountSubscribersReply(_) => (PubSub, Reply),
         };
         Attributes { class, role }
+    }
+
+    /// Returns the number of bytes of collections that [`Self::encode`] has to visit. See [`MessageObject`].
+    #[must_use]
+    #[inline]
+    pub fn deferred_bytes(&self) -> usize {
+        let object = match self {
+            Self::Write(Write { object, .. })
+            | Self::WriteReply(WriteReply { object, .. })
+            | Self::Repair(Repair { object, .. })
+            | Self::Hint(Hint { object, .. }) => Some(object),
+            Self::Read(read) => read.extras.as_ref().and_then(|extras| extras.merged.as_ref()),
+            Self::Strict(request) => request.write.as_ref(),
+            Self::StrictReply(reply) => reply.version.as_ref().map(|(_, object)| object),
+            Self::ReadReply(reply) => return reply.object.deferred_bytes(),
+            Self::CompareRangeReply(reply) => {
+                return reply.objects.iter().map(|(_, object)| object.deferred_bytes()).sum();
+            }
+            Self::Forward(forward) => {
+                let mutation = &forward.put.mutation;
+                let has_members = mutation.commands().iter().any(|command| command.listed_members() > 1);
+                return if has_members { mutation.size() } else { 0 };
+            }
+            Self::ForwardReply(reply) => {
+                let view = reply.outcome.as_ref().ok().and_then(|output| output.object.as_ref());
+                return view.map_or(0, MessageView::deferred_bytes);
+            }
+            _ => None,
+        };
+        object.map_or(0, MessageObject::deferred_bytes)
+    }
+
+    /// Returns the objects of a received message that may be collections.
+    pub fn unprepared_objects(&mut self) -> Vec<UnpreparedObject<'_>> {
+        let object = match self {
+            Self::Write(Write { object, .. })
+            | Self::WriteReply(WriteReply { object, .. })
+            | Self::Repair(Repair { object, .. })
+            | Self::Hint(Hint { object, .. }) => Some(object),
+            Self::Read(read) => read.extras.as_mut().and_then(|extras| extras.merged.as_mut()),
+            Self::Strict(request) => request.write.as_mut(),
+            Self::StrictReply(reply) => reply.version.as_mut().map(|(_, object)| object),
+            Self::ReadReply(reply) => return vec![reply.object.as_unprepared()],
+            Self::CompareRangeReply(reply) => {
+                return reply.objects.iter_mut().map(|(_, object)| object.as_unprepared()).collect();
+            }
+            Self::ForwardReply(reply) => {
+                let view = reply.outcome.as_mut().ok().and_then(|output| output.object.as_mut());
+                return Vec::from_iter(view.and_then(MessageView::as_unprepared));
+            }
+            _ => None,
+        };
+        Vec::from_iter(object.map(MessageObject::as_unprepared))
     }
 
     /// Returns the request header if this message is a request to a replica.

@@ -164,11 +164,11 @@ fn commands() -> Vec<Command> {
         Command::expire(Expiry::At(1)),
         Command::GetEx(Expiry::After(2)),
         Command::Increment { field: Some("f".into()), by: -3 },
-        Command::SetFields(vec![("f".into(), "v".into())]),
+        Command::SetFields([("f".into(), "v".into())].into()),
         Command::SetFieldIfAbsent("f".into(), "v".into()),
-        Command::RemoveFields(vec!["f".into()]),
-        Command::AddMembers(vec!["m".into()]),
-        Command::RemoveMembers(vec!["m".into()]),
+        Command::RemoveFields(["f".into()].into()),
+        Command::AddMembers(["m".into()].into()),
+        Command::RemoveMembers(["m".into()].into()),
     ]
 }
 
@@ -221,14 +221,14 @@ fn peer_messages() -> Vec<PeerMessage> {
             header: header(),
             key: key(),
             ballot: promise,
-            write: Some("o".into()),
+            write: Some(b"o".to_vec().into()),
         })),
         PeerMessage::Watch(WatchedHash { hash: 7 }),
         PeerMessage::Changed(WatchedHash { hash: 7 }),
         PeerMessage::StrictReply(Box::new(StrictReply {
             header: reply(ReplicaStatus::DoneSynced),
             promise,
-            version: Some((rank, "o".into())),
+            version: Some((rank, b"o".to_vec().into())),
         })),
         PeerMessage::Heartbeat(Box::new(Heartbeat {
             supported_version: ClusterVersion::FIRST,
@@ -279,7 +279,7 @@ fn peer_messages() -> Vec<PeerMessage> {
                 dots: vec![Dot::new(Actor(1), 2)],
                 session: context(),
                 known: Some(context()),
-                merged: Some("o".into()),
+                merged: Some(b"o".to_vec().into()),
                 projection: Some(gramme_object::Projection {
                     names: vec!["f".into()],
                     needs_length: true,
@@ -302,7 +302,7 @@ fn peer_messages() -> Vec<PeerMessage> {
             Bytes::from("o").into(),
             Some(Box::new(ReadReplyExtras {
                 range_rows: gramme_wire::peer::RangeRows {
-                    rows: vec![(key(), "o".into())],
+                    rows: vec![(key(), b"o".to_vec().into())],
                     through: Some(key()),
                 },
                 superseded: vec![Dot::new(Actor(1), 2)],
@@ -317,20 +317,20 @@ fn peer_messages() -> Vec<PeerMessage> {
             position: position(2),
             durability: Durability::Synced,
             dot: Dot::new(Actor(1), 2),
-            object: "o".into(),
+            object: b"o".to_vec().into(),
         }),
         PeerMessage::WriteReply(WriteReply {
             header: reply(ReplicaStatus::Superseded),
             position: position(2),
             superseded: vec![Dot::new(Actor(4), 5)],
-            object: "o".into(),
+            object: b"o".to_vec().into(),
             missing_layers: vec![Dot::new(Actor(6), 7)],
         }),
         PeerMessage::Repair(Repair {
             header: header(),
             key: key(),
             position: position(1),
-            object: "o".into(),
+            object: b"o".to_vec().into(),
         }),
         PeerMessage::Forward(Box::new(Forward {
             header: header(),
@@ -382,7 +382,7 @@ fn peer_messages() -> Vec<PeerMessage> {
             counts: Some(vec![("c".into(), 3)]),
         }),
         PeerMessage::Gossip(Gossip { message: gossip_message() }),
-        PeerMessage::Hint(Hint { header: header(), key: key(), object: "o".into() }),
+        PeerMessage::Hint(Hint { header: header(), key: key(), object: b"o".to_vec().into() }),
         PeerMessage::HintReply(HintReply {
             header: reply(ReplicaStatus::HintsFull),
             missing_layers: vec![Dot::new(Actor(6), 7)],
@@ -438,7 +438,7 @@ fn peer_messages() -> Vec<PeerMessage> {
         PeerMessage::CompareRangeReply(CompareRangeReply {
             last_key: Some(key()),
             header: reply(ReplicaStatus::DoneSynced),
-            objects: vec![(key(), "o".into())],
+            objects: vec![(key(), b"o".to_vec().into())],
             missing_keys: vec![key()],
             through: 2,
             is_corrupt: true,

@@ -3,8 +3,8 @@
 use bytes::Bytes;
 use gramme_gossip::MemberState;
 use gramme_object::{
-    Content, Expiry, Key, Mutation, Object, Precondition, Projection, Rank, Replies, VisibleObject, WriteOp,
-    page_etag,
+    Content, Expiry, Key, MessageObject, Mutation, Object, Precondition, Projection, Rank, Replies,
+    VisibleObject, WriteOp, page_etag,
 };
 use gramme_quorum::{ContextError, GetOptions, PutOptions, Receipt, ReplicaError};
 use gramme_ring::{KeyHash, NodeId, PartitionId};
@@ -186,8 +186,8 @@ pub struct LeafDigests {
 /// One page of the rows exported from a partition.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ExportPage {
-    /// The hash, key and encoded object of each row in this page of a partition export, in sorted order.
-    pub rows: Vec<(u64, Key, Bytes)>,
+    /// The hash, key and object of each row in this page of a partition export, in sorted order.
+    pub rows: Vec<(u64, Key, MessageObject)>,
     pub through: ScanBound,
     /// The owners that did not respond or are not quorum-eligible.
     pub missing: Vec<NodeId>,

@@ -4,8 +4,8 @@
 //! the layer. It then rejects every write to the key. Answering each with the layer would delay it even more. A write
 //! therefore waits if another put is already sending one of its missing layers, and is then sent again unchanged.
 
-use bytes::Bytes;
 use gramme_base::debug_panic;
+use gramme_object::MessageObject;
 use gramme_ring::NodeId;
 use gramme_shard::ShardContext;
 use gramme_step::RequestId;
@@ -26,10 +26,10 @@ pub(super) struct Resend {
 }
 
 impl PreparedWrite {
-    /// Returns the encoded object to send to `node`.
-    pub(super) fn encode_for(&self, node: NodeId) -> Bytes {
+    /// Returns the object to send to `node`.
+    pub(super) fn object_for(&self, node: NodeId) -> MessageObject {
         let extended = self.resend_to(node).and_then(|resend| self.object.with_layers(&resend.added));
-        extended.as_ref().unwrap_or(&self.object).bytes()
+        extended.as_ref().unwrap_or(&self.object).to_message()
     }
 
     fn is_withheld(&self, node: NodeId, dot: Dot) -> bool {

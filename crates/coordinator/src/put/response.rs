@@ -8,7 +8,7 @@
 
 use gramme_api::{PutResult, Response};
 use gramme_base::planted;
-use gramme_object::{ConflictResolution, Key, TimeBounds};
+use gramme_object::{ConflictResolution, Key, TimeBounds, VisibleObject};
 use gramme_quorum::{PutError, PutFsm, Receipt};
 use gramme_shard::empty_header;
 use gramme_step::StepContext;
@@ -64,7 +64,7 @@ pub(super) fn build_result(
             context
         }
     };
-    let object = visible.map(|object| object.encode());
+    let object = visible.map(VisibleObject::into_message);
     PutOutput {
         context,
         receipt,

@@ -4,9 +4,8 @@
 
 use std::sync::Arc;
 
-use bytes::Bytes;
 use gramme_base::planted;
-use gramme_object::{CrdtOutcome, CrdtWrite, Object, Rank, Replies, TimeBounds, WholeObject};
+use gramme_object::{CrdtOutcome, CrdtWrite, MessageObject, Object, Rank, Replies, TimeBounds, WholeObject};
 use gramme_quorum::{Interruption, PutError};
 use gramme_shard::ShardContext;
 use gramme_step::WriteWaiter;
@@ -25,8 +24,8 @@ pub(super) enum Decision {
     Answer(Box<Answer>),
     /// The answer is valid once another operation's write of this version has reached a majority.
     AwaitWrite(Rank, Box<Answer>),
-    /// The answer is valid once a majority has stored this version and its encoding, which is already staged locally.
-    Write(Rank, Bytes, Box<Answer>),
+    /// The answer is valid once a majority has stored this version, which is already staged locally.
+    Write(Rank, MessageObject, Box<Answer>),
 }
 
 /// The result of running an operation on a version.
@@ -193,7 +192,7 @@ fn result(
 ) -> PutOutput {
     PutOutput {
         context: state.strict_context(),
-        object: proposal.put.options.return_body.then(|| state.strict_view(now_ms).encode()),
+        object: proposal.put.options.return_body.then(|| state.strict_view(now_ms).into_message()),
         dot: written.map(Rank::dot),
         replies,
         token: state.token(),
@@ -203,18 +202,18 @@ fn result(
 
 /// Merges the versions that the owners returned into this node's replica, and returns the result (rule 6).
 fn merge_replies(local: &mut ShardContext<'_>, proposal: &Proposal) -> Result<Arc<Object>, PutError> {
-    let mut versions: Vec<&(Rank, Bytes)> =
+    let mut versions: Vec<&(Rank, MessageObject)> =
         proposal.accepted.iter().filter_map(|(_, version)| version.as_ref()).collect();
     versions.sort_by_key(|(rank, _)| std::cmp::Reverse(*rank));
-    for (rank, bytes) in &versions {
+    for (rank, message) in &versions {
         if stored(local, proposal)?.rank() < Some(*rank) {
-            let object = Object::decode(bytes).map_err(|_| PutError::Disk)?;
-            merge(local, proposal, WholeObject { object, stored: bytes.clone() })?;
+            let object = WholeObject::decode(message.clone()).map_err(|_| PutError::Disk)?;
+            merge(local, proposal, object)?;
         }
     }
     if planted!(StrictIgnoreOwnCopy) {
         return Ok(Arc::new(
-            versions.first().and_then(|(_, bytes)| Object::decode(bytes).ok()).unwrap_or_default(),
+            versions.first().and_then(|(_, message)| message.decode().ok()).unwrap_or_default(),
         ));
     }
     stored(local, proposal)
@@ -230,10 +229,14 @@ fn next_rank(local: &mut ShardContext<'_>, proposal: &Proposal) -> Rank {
     Rank { ballot: proposal.ballot, counter: dot.counter }
 }
 
-/// Stages a new version on this node, and returns its encoding.
-fn stage(local: &mut ShardContext<'_>, proposal: &Proposal, object: Object) -> Result<Bytes, PutError> {
-    let stored = Bytes::from(object.encode());
-    let merged = merge(local, proposal, WholeObject { object, stored: stored.clone() });
+/// Stages a new version on this node, and returns it for the other owners.
+fn stage(
+    local: &mut ShardContext<'_>,
+    proposal: &Proposal,
+    object: Object,
+) -> Result<MessageObject, PutError> {
+    let stored = MessageObject::new(&object);
+    let merged = merge(local, proposal, WholeObject { object, message: stored.clone() });
     debug_assert!(merged != Ok(false) || cfg!(gramme_planted), "a new version must outrank the stored one");
     if merged.is_err() {
         local.store.release_dot(proposal.hashed_key.partition);

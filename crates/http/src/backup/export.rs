@@ -18,7 +18,8 @@ fn to_request_error(error: GetError) -> RequestError {
 
 /// One page of a partition's exported rows, up to and including the bound `through`.
 pub(super) struct ExportedRows {
-    pub(crate) rows: Vec<Row>,
+    /// The rows in the format of a backup.
+    pub(crate) body: Vec<u8>,
     pub(crate) through: ScanBound,
     pub(crate) missing: Vec<NodeId>,
 }
@@ -50,6 +51,13 @@ pub(crate) async fn export_rows(
         return Err(SHUTTING_DOWN);
     };
     let ExportPage { rows, through, missing } = result.map_err(to_request_error)?;
-    let rows = rows.into_iter().map(|(hash, key, object)| Row { hash, key, object }).collect();
-    Ok(ExportedRows { rows, through, missing })
+    let bytes = rows.iter().map(|(_, _, object)| object.deferred_bytes()).sum();
+    let encode = move || {
+        let mut body = Vec::new();
+        for (hash, key, object) in rows {
+            Row { hash, key, object: object.to_bytes() }.write_to(&mut body);
+        }
+        body
+    };
+    Ok(ExportedRows { body: crate::memory::offload(handle, bytes, encode).await, through, missing })
 }

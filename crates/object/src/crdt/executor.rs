@@ -246,12 +246,6 @@ impl CommandExecutor {
         for command in commands {
             has_new_scores |= matches!(command, Command::SetScores { .. } | Command::IncrementScore { .. });
             visited += match command {
-                Command::SetFields(fields) => fields.len(),
-                Command::SetScores { members, .. } => members.len(),
-                Command::AddMembers(names)
-                | Command::RemoveFields(names)
-                | Command::RemoveMembers(names)
-                | Command::RemoveScores(names) => names.len(),
                 Command::PopScores { count, .. } if is_large => (*count).min(stored as u64) as usize,
                 Command::PopMembers { count, .. } if is_large => {
                     (*count).min(stored as u64) as usize * CHANGES_PER_SEARCH
@@ -260,7 +254,7 @@ impl CommandExecutor {
                 Command::RemoveScoreRange(range) if is_large => range
                     .ranks(&self.state.layers(Some(self.writer())), false)
                     .map_or(stored, |ranks| ranks.len()),
-                _ => 0,
+                _ => command.listed_members(),
             };
         }
         visited > limit

@@ -585,6 +585,9 @@ impl CrdtState {
         let min_base_bytes = patches.unwrap_or(PatchPolicy::DEFAULT).min_base_bytes;
         let (content, kept) =
             patch.unwrap_or_else(|| (layout::ordered_from(self.encode(), min_base_bytes), Vec::new()));
+        // A large write runs on its own thread, but the step that stores its result does not.
+        let is_large = content.as_bytes().len() >= min_base_bytes && layout::is_collection(&content);
+        let content = if is_large { content.to_layer() } else { content };
         NewState { content: Some(content), expires_at_ms: self.fully_expires_at(), kept }
     }
 

@@ -113,7 +113,11 @@ fn slow_value_request_is_repeated_at_next_replica() {
     reply_without_values(&mut get, C, &full(V));
     assert_eq!(get.on_value_timeout(), fetch_action(B, &[V]));
     assert_eq!(get.on_value_timeout(), fetch_action(C, &[V]));
-    assert_eq!(get.on_value_timeout(), GetAction::Wait, "no replica remains to fetch from");
+    assert_eq!(
+        get.on_value_timeout(),
+        GetAction::FetchValues(Vec::new()),
+        "the third replica has yet to reply"
+    );
     assert_eq!(
         get.on_values(C, GetReply::Object(full(V).into()), &[], &ReplyExtras::default()),
         GetAction::Respond(Whole(full(V)))

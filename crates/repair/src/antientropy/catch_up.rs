@@ -382,7 +382,7 @@ impl Delivery {
         let is_shared = local.store.owns(hashed_key.partition)
             && local.cluster.map.layout().is_any_owner(hashed_key.partition, peer);
         if is_shared && !local.collect_if_dead(peer, &hashed_key, &row.stored) {
-            let id = send_repair(local, peer, &hashed_key, row.outgoing.bytes());
+            let id = send_repair(local, peer, &hashed_key, row.outgoing.to_message());
             local.cx.stats.catch_up_sent_bytes += row.outgoing.size() as u64;
             self.in_flight_bytes += row.stored.len();
             self.in_flight.insert(id, SentRow { row, sent_at: local.cx.now.monotonic });

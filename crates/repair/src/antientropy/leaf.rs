@@ -10,9 +10,8 @@
 
 use std::ops::Range;
 
-use bytes::Bytes;
 use gramme_api::{HashedKey, ScanBound, digest_of};
-use gramme_object::{IncomingObject, Key, OutgoingObject, Sibling, StoredObject};
+use gramme_object::{IncomingObject, Key, MessageObject, OutgoingObject, Sibling, StoredObject};
 use gramme_quorum::ReplicaPosition;
 use gramme_ring::{NodeId, PartitionId};
 use gramme_shard::{ChangeMarker, ShardContext, decode_incoming, repair_durability, request_header};
@@ -58,7 +57,7 @@ pub(super) struct LeafComparison {
     /// The state of the partition when the scan for `rows` started.
     scanned_at: ChangeMarker,
     /// The rows received from the peer in a Merkle leaf comparison that are waiting for local write capacity.
-    received: Vec<(Key, Bytes)>,
+    received: Vec<(Key, MessageObject)>,
     pub(super) keys: u64,
     pub(super) bytes: u64,
     /// The total size of the objects that the peer has sent.
@@ -245,7 +244,7 @@ impl LeafComparison {
         local: &mut ShardContext<'_>,
         comparison_id: u64,
         key: &Key,
-        stored: &Bytes,
+        stored: &MessageObject,
         can_wait: bool,
     ) -> bool {
         let hashed_key = local.cluster.map.hash_key(key.clone());
@@ -285,7 +284,7 @@ pub(super) fn compared_key((hashed_key, stored): &(HashedKey, StoredObject)) -> 
 }
 
 /// Returns `true` if merging `ours` into the encoded object `theirs` changes nothing.
-fn includes(theirs: &Bytes, ours: &StoredObject) -> bool {
+fn includes(theirs: &MessageObject, ours: &StoredObject) -> bool {
     let (Ok(theirs), Ok(ours)) = (IncomingObject::decode(theirs.clone()), ours.decode()) else {
         return false;
     };
@@ -300,7 +299,7 @@ pub(super) fn send_repair(
     local: &mut ShardContext<'_>,
     to: NodeId,
     hashed_key: &HashedKey,
-    object: Bytes,
+    object: MessageObject,
 ) -> RequestId {
     let ShardContext { cx, cluster, .. } = local;
     let id = cx.next_request_id();

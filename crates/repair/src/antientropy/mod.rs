@@ -655,7 +655,7 @@ impl AntiEntropy {
         let compared = comparison.rows.iter().map(|(_, stored)| stored.len() as u64).sum::<u64>();
         comparison.on_reply(local, number, reply);
         for (hashed_key, object) in comparison.take_requested(local, reply) {
-            let id = send_repair(local, from, &hashed_key, object.bytes());
+            let id = send_repair(local, from, &hashed_key, object.to_message());
             row_requests.insert(id, RowRequest::Repair { number, hashed_key, object });
         }
         let bytes = std::mem::take(&mut comparison.bytes);
@@ -710,7 +710,7 @@ impl AntiEntropy {
             // The rate limit has counted the whole row when it was read.
             local.cx.stats.anti_entropy_transferred_bytes += object.size() as u64;
             comparison.deadline = Some(local.cx.now.monotonic + RESPONSE_TIMEOUT_US);
-            let id = send_repair(local, from, &hashed_key, object.bytes());
+            let id = send_repair(local, from, &hashed_key, object.to_message());
             row_requests.insert(id, RowRequest::Repair { number, hashed_key, object });
             return true;
         }

@@ -5,6 +5,7 @@
 
 use std::collections::VecDeque;
 
+use gramme_object::MessageObject;
 use gramme_ring::NodeId;
 use gramme_step::{Instant, RequestId, StepContext};
 use gramme_wire::PeerMessage;
@@ -55,12 +56,12 @@ impl DeferredRequests {
 fn size(message: &PeerMessage) -> usize {
     match message {
         PeerMessage::Read(read) => {
-            read.extras.as_ref().and_then(|extras| extras.merged.as_ref()).map_or(0, bytes::Bytes::len)
+            read.extras.as_ref().and_then(|extras| extras.merged.as_ref()).map_or(0, MessageObject::len)
         }
         PeerMessage::Write(write) => write.object.len(),
         PeerMessage::Repair(repair) => repair.object.len(),
         PeerMessage::Hint(hint) => hint.object.len(),
-        PeerMessage::Strict(request) => request.write.as_ref().map_or(0, bytes::Bytes::len),
+        PeerMessage::Strict(request) => request.write.as_ref().map_or(0, MessageObject::len),
         PeerMessage::Forward(forward) => forward.put.mutation.size(),
         PeerMessage::CompareRange(range) => range
             .keys

@@ -70,7 +70,12 @@ fn reply_with(rows: &BTreeMap<PartitionId, Row>, message: &PeerMessage) -> Optio
             header.disk_id = 0;
             PeerMessage::CompareRangeReply(CompareRangeReply {
                 header,
-                objects: range.keys.is_empty().then(|| (key.clone(), stored.clone())).into_iter().collect(),
+                objects: range
+                    .keys
+                    .is_empty()
+                    .then(|| (key.clone(), stored.clone().into()))
+                    .into_iter()
+                    .collect(),
                 missing_keys: Vec::new(),
                 through: range.last,
                 last_key: None,

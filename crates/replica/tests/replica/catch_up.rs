@@ -101,7 +101,7 @@ fn answer_repairs(harness: &mut Harness, status: ReplicaStatus) -> BTreeMap<Key,
                 harness.request_layers(C, id, &partial.withheld().collect::<Vec<_>>());
                 continue;
             }
-            assert!(rows.insert(key, object).is_none(), "a row was sent twice");
+            assert!(rows.insert(key, object.to_bytes()).is_none(), "a row was sent twice");
             harness.acknowledge(C, id, status);
         }
     }

@@ -93,7 +93,7 @@ fn handoff_confirmation_counts_only_for_past_of_this_process() {
 fn coordinate(harness: &mut Harness, request_id: u64, key: Key) -> Timestamp {
     harness.put(request_id, ClientPut { key, ..client_put("x") });
     let (_, _, write) = harness.take_writes().pop().expect("a write");
-    Object::decode(&write.object).expect("an object").single_version(write.dot).newest_timestamp()
+    write.object.decode().expect("an object").single_version(write.dot).newest_timestamp()
 }
 
 /// Asserts that a put to a new key gets the time of the wall clock.
@@ -195,7 +195,7 @@ fn ttl_starts_at_time_that_half_of_nodes_have_reached() {
         };
         harness.put(1, commands(vec![set]));
         let (_, _, write) = harness.take_writes().pop().expect("a write");
-        let expires_at_ms = Object::decode(&write.object).expect("an object").fully_expires_at();
+        let expires_at_ms = write.object.decode().expect("an object").fully_expires_at();
         assert_eq!(expires_at_ms, Some(WALL_CLOCK_US / 1_000 + expected * 1_000 + 2_000), "{peers_ahead:?}");
     }
 }

@@ -2,7 +2,6 @@
 
 use bytes::Bytes;
 use gramme_api::{BucketDurability, ClientPut, ClientRequest, PropertiesChange, PropertiesPatch, Response};
-use gramme_object::Object;
 use gramme_quorum::Quorum;
 use gramme_ring::NodeId;
 use gramme_step::{ClientRequestId, Input, RequestId};
@@ -31,7 +30,7 @@ fn raised_entry_is_sent_with_superseding_versions() {
         }
         harness.put(2, client_put("blind"));
         let (_, _, blind) = harness.take_writes().pop().expect("a write");
-        let sent = Object::decode(&blind.object).expect("an object");
+        let sent = blind.object.decode().expect("an object");
         assert!(sent.context().vector().covers(first.dot));
         assert!(sent.versions().is_live(second), "the entry covers the version that {second} superseded");
     }
@@ -64,7 +63,7 @@ fn duplicate_put_context_covers_no_unseen_sibling() {
     assert_eq!(stored.object, None);
     harness.put(4, ClientPut { context: Some(stored.context), ..put("third") });
     let (_, _, third) = harness.take_writes().pop().expect("a write");
-    let third = Object::decode(&third.object).expect("an object");
+    let third = third.object.decode().expect("an object");
     assert!(!third.versions().is_live(second.dot) && third.versions().is_live(first.dot));
 }
 
@@ -141,7 +140,7 @@ fn put_sends_small_siblings_but_not_large_ones() {
         overwrite(&mut harness, 1, length);
         harness.put(50, client_put("beside"));
         let (_, _, write) = harness.take_writes().pop().expect("a write");
-        let sent = Object::decode(&write.object).expect("an object");
+        let sent = write.object.decode().expect("an object");
         assert_eq!(sent.siblings().len() == 2, is_included, "{length} bytes");
         assert_eq!(sent.context().extra_dots().is_empty(), is_included, "{length} bytes");
     }

@@ -68,7 +68,7 @@ pub(crate) fn request_page_of(harness: &mut Harness, mut objects: Vec<(Key, Byte
     objects.sort_by_key(|(key, _)| PARTITIONER.hash(key.partition_key()));
     let reply = CompareRangeReply {
         header: header(ReplicaStatus::DoneSynced),
-        objects,
+        objects: message_rows(objects),
         missing_keys: Vec::new(),
         through: partition.range().1,
         last_key: None,

@@ -147,8 +147,14 @@ fn far_future_timestamp_is_rejected_and_does_not_shift_clock() {
     let object: Bytes = Object::from_write(&Context::new(), dot, sibling(runaway)).encode().into();
     let header = harness.header();
     let position = ReplicaPosition::default();
-    let write =
-        Write { header, key: key(), position, durability: Durability::Synced, dot, object: object.clone() };
+    let write = Write {
+        header,
+        key: key(),
+        position,
+        durability: Durability::Synced,
+        dot,
+        object: object.clone().into(),
+    };
     harness.step(Input::Message { from: B, id: RequestId(1), message: PeerMessage::Write(write) });
     let is_rejected = |message: &PeerMessage| matches!(message, PeerMessage::WriteReply(reply) if reply.header.status == ReplicaStatus::Rejected);
     assert!(harness.sent.iter().any(|(_, _, message)| is_rejected(message)));
@@ -156,7 +162,7 @@ fn far_future_timestamp_is_rejected_and_does_not_shift_clock() {
     harness.repair(object);
     harness.put(1, client_put("x"));
     let (_, _, write) = harness.take_writes().pop().expect("a write");
-    let sent = Object::decode(&write.object).expect("an object");
+    let sent = write.object.decode().expect("an object");
     assert!(!sent.single_version(write.dot).newest_timestamp().is_ahead(WALL_CLOCK_US / 1_000));
 }
 
@@ -187,7 +193,7 @@ fn node_with_fast_clock_forwards_last_write_wins_puts() {
     // accept.
     harness.put(3, client_put("x"));
     let (_, _, write) = harness.take_writes().pop().expect("a write");
-    let timestamp = Object::decode(&write.object).expect("an object").newest_timestamp();
+    let timestamp = write.object.decode().expect("an object").newest_timestamp();
     assert!(!timestamp.is_ahead(WALL_CLOCK_US / 1_000), "{timestamp:?}");
     harness.step(Input::Client { request_id: ClientRequestId(4), request: ClientRequest::Status });
     let Some((_, Response::Status(status))) = harness.replies.pop() else { panic!("no status") };

@@ -27,7 +27,7 @@ fn states(key: &Key) -> [Bytes; 2] {
     let mut writer = harness(1);
     let all = (0..FIELDS).map(|number| (field(number), Bytes::from_static(VALUE))).collect();
     [all, vec![(field(0), Bytes::from("new"))]].map(|fields| {
-        writer.put(1, ClientPut { key: key.clone(), ..commands(vec![Command::SetFields(fields)]) });
+        writer.put(1, ClientPut { key: key.clone(), ..commands(vec![Command::SetFields(fields.into())]) });
         writer.commit_all();
         assert!(matches!(writer.take_response(), Response::Put(Ok(_))));
         writer.objects[key].clone()
@@ -38,8 +38,12 @@ fn states(key: &Key) -> [Bytes; 2] {
 fn owner_with(key: &Key, object: &Bytes) -> Harness {
     let mut owner = harness(3);
     let header = RequestHeader { partition: owner.partition_of(key), ..owner.header() };
-    let repair =
-        Repair { header, key: key.clone(), position: ReplicaPosition::default(), object: object.clone() };
+    let repair = Repair {
+        header,
+        key: key.clone(),
+        position: ReplicaPosition::default(),
+        object: object.clone().into(),
+    };
     owner.step(Input::Message { from: B, id: RequestId(78), message: PeerMessage::Repair(repair) });
     owner.commit_all();
     owner.sent.clear();
@@ -108,7 +112,7 @@ fn merged_collection_equals_its_encoding() {
         found.views().map(|view| view.to_value()).eq(decoded.contents().map(gramme_object::Content::value))
     );
     assert_eq!(found.size(), newest.collection_bytes());
-    assert_eq!(Object::decode(&found.to_backup_row()).expect("a row").siblings(), newest.siblings());
+    assert_eq!(found.to_backup_row().decode().expect("a row").siblings(), newest.siblings());
 }
 
 #[test]

@@ -60,7 +60,7 @@ impl Harness {
         let header = self.header();
         let position = ReplicaPosition::default();
         let durability = Durability::Synced;
-        let write = Write { header, key: key.clone(), position, durability, dot, object };
+        let write = Write { header, key: key.clone(), position, durability, dot, object: object.into() };
         self.step(Input::Message { from: B, id: RequestId(7), message: PeerMessage::Write(write) });
         self.commit_all();
     }
@@ -95,7 +95,7 @@ impl Harness {
                     } else {
                         ReplicaStatus::DiskError
                     }),
-                    objects: peer.objects.clone(),
+                    objects: message_rows(peer.objects.clone()),
                     missing_keys: if peer.reports_missing { keys.collect() } else { Vec::new() },
                     through: range.last,
                     is_corrupt: false,
@@ -105,7 +105,7 @@ impl Harness {
                 header: header(ReplicaStatus::DiskFull),
                 position: ReplicaPosition::default(),
                 superseded: Vec::new(),
-                object: Bytes::new(),
+                object: Default::default(),
                 missing_layers: Vec::new(),
             }),
             _ => return None,

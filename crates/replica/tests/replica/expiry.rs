@@ -402,7 +402,7 @@ fn touch_rewrites_current_value_or_is_rejected() {
         harness.put(3, touch(&key));
         if let "nothing" | "written" = case {
             let (_, _, write) = harness.take_writes().pop().expect("a write");
-            let sent = Object::decode(&write.object).expect("an object");
+            let sent = write.object.decode().expect("an object");
             let content = Content::from_body(if case == "written" { b"second" } else { b"first" });
             assert_eq!(sent.siblings()[0].1.content, Some(content));
             continue;
@@ -474,7 +474,7 @@ fn new_owner_touches_value_stored_only_on_old_owners() {
     let writes = harness.take_writes();
     assert!(!writes.is_empty(), "{:?}", harness.replies);
     for (_, _, write) in writes {
-        let sent = Object::decode(&write.object).expect("an object");
+        let sent = write.object.decode().expect("an object");
         assert_eq!(
             sent.newest_timestamp(),
             Timestamp::from_millis(WALL_CLOCK_MS),

@@ -39,8 +39,14 @@ impl Harness {
         let header = header(ReplicaStatus::DoneSynced);
         let id = self.last_id("CompareRange");
         let missing_keys = Vec::new();
-        let reply =
-            CompareRangeReply { last_key: None, header, objects, missing_keys, through, is_corrupt: false };
+        let reply = CompareRangeReply {
+            last_key: None,
+            header,
+            objects: message_rows(objects),
+            missing_keys,
+            through,
+            is_corrupt: false,
+        };
         self.step(Input::Message { from, id, message: PeerMessage::CompareRangeReply(reply) });
     }
 
@@ -49,7 +55,7 @@ impl Harness {
         let id = self.last_id("Read");
         for from in [B, C] {
             assert!(self.replies.is_empty(), "the get needs every owner");
-            let object = ReplyObject::new(Object::decode(row).expect("an object").into(), row.clone());
+            let object = ReplyObject::new(Object::decode(row).expect("an object").into(), row.clone().into());
             let reply = ReadReply::new(header(ReplicaStatus::DoneSynced), object, None);
             self.step(Input::Message { from, id, message: PeerMessage::ReadReply(reply) });
         }
@@ -96,7 +102,7 @@ fn export_returns_rows_if_all_owners_agree() {
     let page = harness.take_export_page();
     assert_eq!(
         page.rows.iter().map(|(_, key, object)| (key, object)).collect::<Vec<_>>(),
-        [(&row.0, &row.1)]
+        [(&row.0, &row.1.clone().into())]
     );
     assert!(page.missing.is_empty());
 }

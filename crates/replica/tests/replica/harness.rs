@@ -463,7 +463,7 @@ impl Harness {
 
     /// Returns an encoded object in the form in which it was written. One that a test has inserted has no layers.
     fn stored_form(&self, hashed_key: &HashedKey, whole: &Bytes) -> StoredObject {
-        let layered = self.layered.get(hashed_key).filter(|stored| stored.encoded() == *whole);
+        let layered = self.layered.get(hashed_key).filter(|stored| **stored == whole.clone().into());
         layered.cloned().unwrap_or_else(|| whole.clone().into())
     }
 
@@ -528,10 +528,10 @@ impl Harness {
             match change {
                 BatchOp::Object { hashed_key, object, .. } if hashed_key.namespace == Namespace::Data => {
                     self.removed.remove(&hashed_key.key);
-                    self.objects.insert(hashed_key.key, object.encoded());
+                    self.objects.insert(hashed_key.key, object.into_message().to_bytes());
                 }
                 BatchOp::Object { hashed_key, object, .. } => {
-                    self.hints.insert(hashed_key, object.encoded());
+                    self.hints.insert(hashed_key, object.into_message().to_bytes());
                 }
                 BatchOp::Removed { hashed_key } if hashed_key.namespace == Namespace::Data => {
                     self.objects.remove(&hashed_key.key);
@@ -615,7 +615,7 @@ impl Harness {
         let header = self.header();
         let position = ReplicaPosition::default();
         let object = tombstone(dot, &read);
-        let write = Write { header, key: key(), position, durability, dot, object };
+        let write = Write { header, key: key(), position, durability, dot, object: object.into() };
         self.step(Input::Message { from, id: RequestId(77), message: PeerMessage::Write(write) });
     }
 
@@ -624,7 +624,7 @@ impl Harness {
         let header = self.header();
         let position = ReplicaPosition::default();
         let object = tombstone(dot, &Context::new());
-        let repair = Repair { header, key: key(), position, object };
+        let repair = Repair { header, key: key(), position, object: object.into() };
         self.step(Input::Message { from, id: RequestId(78), message: PeerMessage::Repair(repair) });
     }
 
@@ -696,7 +696,7 @@ impl Harness {
             header: header(status),
             position: ReplicaPosition::default(),
             superseded: Vec::new(),
-            object: Bytes::new(),
+            object: Default::default(),
             missing_layers: Vec::new(),
         };
         self.step(Input::Message { from, id, message: PeerMessage::WriteReply(reply) });
@@ -708,7 +708,7 @@ impl Harness {
             header: header(ReplicaStatus::MissingLayers),
             position: ReplicaPosition::default(),
             superseded: Vec::new(),
-            object: Bytes::new(),
+            object: Default::default(),
             missing_layers: layers.to_vec(),
         };
         self.step(Input::Message { from, id, message: PeerMessage::WriteReply(reply) });
@@ -838,8 +838,12 @@ pub(crate) fn default_heartbeat() -> Heartbeat {
 impl Harness {
     /// Delivers `object` by read repair and makes it durable.
     pub(crate) fn repair(&mut self, object: Bytes) {
-        let repair =
-            Repair { header: self.header(), key: key(), position: ReplicaPosition::default(), object };
+        let repair = Repair {
+            header: self.header(),
+            key: key(),
+            position: ReplicaPosition::default(),
+            object: object.into(),
+        };
         self.step(Input::Message { from: B, id: RequestId(78), message: PeerMessage::Repair(repair) });
         self.commit_all();
     }
@@ -905,4 +909,8 @@ impl Harness {
             sent.into_iter().filter(|(to, _, message)| *to == node && message.name() == "Properties");
         records.map(|(_, id, message)| (id, message)).collect()
     }
+}
+
+pub(crate) fn message_rows(rows: Vec<(Key, Bytes)>) -> Vec<(Key, gramme_object::MessageObject)> {
+    rows.into_iter().map(|(key, object)| (key, object.into())).collect()
 }

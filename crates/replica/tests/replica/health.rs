@@ -247,7 +247,7 @@ fn received_hint_triggers_anti_entropy() {
     harness.connect();
     run_exchanges(&mut harness);
     let (_, object) = version(1, "x");
-    let hint = Hint { header: harness.header_for(&key()), key: key(), object };
+    let hint = Hint { header: harness.header_for(&key()), key: key(), object: object.into() };
     harness.step(Input::Message { from: C, id: RequestId(1), message: PeerMessage::Hint(hint) });
     harness.commit_all();
     assert!(status(&mut harness, Some(progress())).nodes[0].needs_anti_entropy);

@@ -46,7 +46,14 @@ impl Harness {
     ) {
         let header = self.header_for(key);
         let position = ReplicaPosition { set: 0, index: replica_index };
-        let write = Write { header, key: key.clone(), position, durability: Durability::Synced, dot, object };
+        let write = Write {
+            header,
+            key: key.clone(),
+            position,
+            durability: Durability::Synced,
+            dot,
+            object: object.into(),
+        };
         self.step(Input::Message { from: B, id: RequestId(7), message: PeerMessage::Write(write) });
     }
 
@@ -64,7 +71,7 @@ impl Harness {
     pub(crate) fn take_sent_hints(&mut self) -> Vec<(NodeId, RequestId, Bytes)> {
         let sent = std::mem::take(&mut self.sent);
         let hints = sent.into_iter().filter_map(|(to, id, message)| match message {
-            PeerMessage::Hint(hint) => Some((to, id, hint.object)),
+            PeerMessage::Hint(hint) => Some((to, id, hint.object.to_bytes())),
             _ => None,
         });
         hints.collect()
@@ -322,7 +329,7 @@ fn recovery_waits_only_for_hints_older_than_data_loss() {
 fn unverified_owner_acknowledges_hint_once_synced() {
     // No peer has sent a heartbeat in this run, so the node is unverified.
     let mut harness = start_harness(3, StoredState::default(), LIMITS);
-    let hint = Hint { header: harness.header(), key: key(), object: version(1, "x").1 };
+    let hint = Hint { header: harness.header(), key: key(), object: version(1, "x").1.into() };
     harness.step(Input::Message { from: B, id: RequestId(5), message: PeerMessage::Hint(hint) });
     harness.write_all();
     assert_eq!(harness.statuses(), []);
@@ -335,7 +342,7 @@ fn unverified_owner_acknowledges_hint_once_synced() {
 fn hint_for_unowned_partition_is_rejected() {
     let mut harness = harness(8);
     let key = harness.foreign_key();
-    let hint = Hint { header: harness.header_for(&key), key, object: version(1, "x").1 };
+    let hint = Hint { header: harness.header_for(&key), key, object: version(1, "x").1.into() };
     harness.step(Input::Message { from: B, id: RequestId(5), message: PeerMessage::Hint(hint) });
     assert_eq!(harness.statuses(), [ReplicaStatus::NotOwner]);
 }
@@ -658,7 +665,7 @@ fn acknowledgement_lists_actor_epochs_of_owners_only() {
             header,
             position: ReplicaPosition::default(),
             superseded: Vec::new(),
-            object: Bytes::new(),
+            object: Default::default(),
             missing_layers: Vec::new(),
         };
         harness.step(Input::Message { from: to, id, message: PeerMessage::WriteReply(reply) });

@@ -72,7 +72,7 @@ impl Harness {
     fn store(&mut self, key: Key, object: Bytes) {
         let header = self.header_for(&key);
         let header = RequestHeader { epoch: self.replica.layout().epoch(header.partition), ..header };
-        let repair = Repair { header, key, position: ReplicaPosition::default(), object };
+        let repair = Repair { header, key, position: ReplicaPosition::default(), object: object.into() };
         self.step(Input::Message { from: B, id: RequestId(78), message: PeerMessage::Repair(repair) });
         self.commit_all();
     }
@@ -185,7 +185,7 @@ fn copied_page_has_rows_that_a_concurrent_delete_removes() {
 #[test]
 pub(crate) fn patch_changes_only_rows_of_its_fields() {
     let set = |harness: &mut Harness, fields: Vec<(Bytes, Bytes)>| {
-        let put = commands(vec![Command::SetFields(fields)]);
+        let put = commands(vec![Command::SetFields(fields.into())]);
         harness.put(1, ClientPut { options: PutOptions { w: Quorum::One, ..put.options }, ..put });
         let bytes: u64 = harness.pending.iter().flatten().map(BatchOp::size).sum();
         harness.commit_all();
@@ -225,7 +225,7 @@ pub(crate) fn hint_does_not_affect_rows() {
         position,
         durability: gramme_wire::peer::Durability::Synced,
         dot,
-        object,
+        object: object.into(),
     };
     harness.step(Input::Message { from: C, id: RequestId(7), message: PeerMessage::Write(write) });
     harness.commit_all();

@@ -47,7 +47,7 @@ fn fallback_keeps_own_version_when_first_owner_changes() {
     harness.sent.clear();
     harness.put(2, put);
     let write = harness.take_writes().pop().expect("a write").2;
-    let object = Object::decode(&write.object).expect("an object");
+    let object = write.object.decode().expect("an object");
     let is_lost = object.context().covers(first) && !object.versions().is_live(first);
     assert!(!is_lost, "{:?} of {} hints covers the acknowledged {first:?}", write.dot, harness.hints.len());
 }
@@ -78,7 +78,7 @@ fn fallback_put_is_stored_as_data_if_node_becomes_owner() {
                 header,
                 position: gramme_quorum::ReplicaPosition::default(),
                 superseded: Vec::new(),
-                object: bytes::Bytes::new(),
+                object: bytes::Bytes::new().into(),
                 missing_layers: Vec::new(),
             };
             harness.step(Input::Message { from: to, id, message: PeerMessage::WriteReply(reply) });
@@ -132,7 +132,7 @@ fn returning_owner_keeps_own_version_in_fallback_put() {
     harness.commit_all();
     harness.complete_loads();
     let write = harness.take_writes().pop().expect("a write").2;
-    let object = Object::decode(&write.object).expect("an object");
+    let object = write.object.decode().expect("an object");
     let is_lost = object.context().covers(first) && !object.versions().is_live(first);
     assert!(!is_lost, "{:?} covers the acknowledged {first:?}", write.dot);
 }
@@ -179,7 +179,7 @@ fn acknowledgement_of_later_epoch_does_not_count() {
         header,
         position: gramme_quorum::ReplicaPosition::default(),
         superseded: Vec::new(),
-        object: bytes::Bytes::new(),
+        object: bytes::Bytes::new().into(),
         missing_layers: Vec::new(),
     };
     harness.step(Input::Message { from: B, id: first[0].1, message: PeerMessage::WriteReply(reply) });

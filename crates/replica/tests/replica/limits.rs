@@ -141,9 +141,16 @@ fn overwrite_statuses(pressure: DiskPressure, bytes: usize) -> [ReplicaStatus; 3
         let object = new.clone();
         let durability = Durability::Synced;
         let message = match kind {
-            0 => PeerMessage::Write(Write { header, key: key(), position, durability, dot, object }),
-            1 => repair(object),
-            _ => PeerMessage::Hint(Hint { header, key: key(), object }),
+            0 => PeerMessage::Write(Write {
+                header,
+                key: key(),
+                position,
+                durability,
+                dot,
+                object: object.into(),
+            }),
+            1 => repair(object.into()),
+            _ => PeerMessage::Hint(Hint { header, key: key(), object: object.into() }),
         };
         harness.step(Input::Message { from: B, id: RequestId(78), message });
         harness.commit_all();

@@ -103,7 +103,7 @@ impl Harness {
     pub(crate) fn store_rows(&mut self, rows: impl IntoIterator<Item = (Key, Bytes)>) {
         for (key, object) in rows {
             let header = RequestHeader { partition: self.partition_of(&key), ..self.header() };
-            let repair = Repair { header, key, position: ReplicaPosition::default(), object };
+            let repair = Repair { header, key, position: ReplicaPosition::default(), object: object.into() };
             self.step(Input::Message { from: B, id: RequestId(78), message: PeerMessage::Repair(repair) });
             self.commit_all();
         }

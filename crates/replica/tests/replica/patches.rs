@@ -6,8 +6,8 @@ use bytes::Bytes;
 use gramme_api::{ClientGet, ClientPut, ClientRequest, Response};
 use gramme_object::{
     Command, CommandContext, CommandOutcome, ConflictResolution, Expiry, Freshness, IncomingObject, Key,
-    Mutation, NewVersion, Object, OutgoingObject, PatchPolicy, Program, Projection, REDIS_TYPE, Score,
-    ScoreCondition, Script, StoredObject, TimeBounds, Timestamp, Value, WriteOp,
+    MessageObject, Mutation, NewVersion, Object, OutgoingObject, PatchPolicy, Program, Projection,
+    REDIS_TYPE, Score, ScoreCondition, Script, StoredObject, TimeBounds, Timestamp, Value, WriteOp,
 };
 use gramme_quorum::{
     DotQuery, GetAction, GetFsm, GetOptions, GetReply, PutError, Quorum, QuorumSets, ReplicaError,
@@ -43,12 +43,12 @@ fn set_all(byte: u8) -> Command {
 }
 
 fn set(name: &'static str) -> Command {
-    Command::SetFields(vec![(Bytes::from(name), Bytes::from("new"))])
+    Command::SetFields([(Bytes::from(name), Bytes::from("new"))].into())
 }
 
 /// Returns a command whose patch is large enough to be withheld or omitted.
 fn set_large(name: &'static str) -> Command {
-    Command::SetFields(vec![(Bytes::from(name), Bytes::from(vec![7; 1_800]))])
+    Command::SetFields([(Bytes::from(name), Bytes::from(vec![7; 1_800]))].into())
 }
 
 const fn expire(seconds: u64) -> Command {
@@ -93,8 +93,8 @@ impl Remote {
             stable_before_ms: 0,
             ttl: 0,
             ttl_start_ms: 0,
-            max_collection_bytes: LIMITS.collection_bytes,
-            max_string_bytes: LIMITS.string_bytes,
+            max_collection_bytes: Limits::DEFAULT.collection_bytes,
+            max_string_bytes: Limits::DEFAULT.string_bytes,
             patches,
         };
         let outcome = self.state.apply_commands(&Mutation::new(WriteOp::Commands(commands)), context);
@@ -108,7 +108,7 @@ impl Remote {
 
     fn without_layers(&self) -> (Dot, Bytes) {
         let outgoing = OutgoingObject::without_layers(&self.state, 0, |dot| dot != self.dot);
-        (self.dot, outgoing.expect("a patch").bytes())
+        (self.dot, outgoing.expect("a patch").to_message().to_bytes())
     }
 
     /// Returns this write after its coordinator has received `other`.
@@ -178,7 +178,7 @@ fn write_without_c(harness: &mut Harness, command: Command) -> (RequestId, usize
 /// Drains the sent messages. Returns the IDs of the writes to C, each with `true` if it includes the bases.
 fn take_writes_to_c(harness: &mut Harness) -> Vec<(RequestId, bool)> {
     let writes = harness.take_writes().into_iter().filter(|(to, ..)| *to == C);
-    writes.map(|(_, id, write)| (id, Object::decode(&write.object).is_ok())).collect()
+    writes.map(|(_, id, write)| (id, write.object.decode().is_ok())).collect()
 }
 
 /// Advances time by `seconds` while `peers` report that they are in sync and have seen the writes of node 2.
@@ -402,7 +402,7 @@ fn low_disk_accepts_new_scores_and_removals_but_no_new_members() {
         harness.step(Input::DiskPressure(DiskPressure::Low));
         let changed = base.write(Dot::new(Actor(3), 1), vec![set_scores(0..1, 2.0)], None);
         let changed = changed.write(Dot::new(Actor(4), 1), vec![set_scores(1..2, 2.0)], None);
-        let removed = changed.fold(Command::RemoveScores(vec![name(0)]));
+        let removed = changed.fold(Command::RemoveScores([name(0)].into()));
         let added = removed.fold(set_scores(0..1, 1.0));
         let statuses =
             [changed, removed, added].map(|write| deliver(&mut harness, &crdt_key(), write.whole()));
@@ -492,7 +492,7 @@ fn script_patches_fold_that_replaced_its_base() {
         panic!("a base should be withheld")
     };
     assert!(partial.complete(&Object::new(), |dot| dot == fold.dot).is_ok(), "only the fold is withheld");
-    let patch = (sent.dot, sent.object);
+    let patch = (sent.dot, sent.object.to_bytes());
     assert_eq!(deliver(&mut owner_with(&base), &crdt_key(), patch), ReplicaStatus::MissingLayers);
 }
 
@@ -541,6 +541,130 @@ fn writes_neither_commit_nor_copy_kept_layer() {
     assert_eq!(stored_form(&owner).layers()[0].bytes.as_ptr(), before.layers()[0].bytes.as_ptr());
 }
 
+fn address_of_base(object: &MessageObject) -> *const u8 {
+    let object = object.decode().expect("a whole object");
+    object.siblings()[0].1.content.as_ref().expect("a base").as_bytes().as_ptr()
+}
+
+/// Returns a base of more than 3 MB.
+fn huge_base() -> Remote {
+    Remote::base(&[Command::SetFields((0..6).map(|n| (vec![n].into(), vec![n; 500_000].into())).collect())])
+}
+
+#[test]
+fn fold_is_sent_without_a_copy() {
+    let mut owner = owner_with(&Remote::base(&[]));
+    owner.put(1, commands(vec![set_all(2)]));
+    owner.commit_all();
+    let (.., write) = owner.take_writes().remove(0);
+    assert_eq!(address_of_base(&write.object), stored_form(&owner).layers()[0].bytes.as_ptr());
+    assert_eq!(write.object.to_bytes().len(), PeerMessage::Write(write).deferred_bytes());
+}
+
+#[test]
+fn prepared_collection_is_stored_without_a_copy() {
+    let state = Remote::base(&[]).state;
+    let encoded = Bytes::from(state.encode());
+    for (frame_bytes, keeps_frame) in [(encoded.len(), true), (2 * encoded.len(), false)] {
+        let mut received = MessageObject::from(encoded.clone());
+        assert_eq!(received.as_unprepared().collection_bytes(), encoded.len());
+        received.as_unprepared().prepare(frame_bytes);
+        let mut object = received.decode().expect("an object").into();
+        let stored = StoredObject::default().replaced_by(&mut object, None, LIMITS.patch_base_bytes);
+        let layer = stored.layers()[0].bytes.clone();
+        assert_eq!(layer.as_ptr(), address_of_base(&received));
+        assert_eq!(encoded.is_unique(), !keeps_frame);
+        assert_eq!(StoredObject::from_rows(stored.head().clone(), vec![layer]).decode().as_ref(), Ok(&state));
+    }
+    let mut damaged = state.encode();
+    damaged[1_000] ^= 1;
+    let mut damaged = MessageObject::from(damaged);
+    damaged.as_unprepared().prepare(encoded.len());
+    assert!(damaged.decode().is_err());
+}
+
+/// The delays of the replies to a get of [`huge_base`], in milliseconds.
+#[derive(Clone, Copy)]
+struct Delays {
+    transfer: u64,
+    /// The delay of the small replies of all owners but the value source.
+    others: u64,
+}
+
+/// Runs a get at a node that is not an owner. Returns the source and the start of each transfer, in milliseconds.
+fn huge_transfers(
+    local: &mut Harness,
+    key: &Key,
+    projection: Option<Projection>,
+    delays: Delays,
+) -> Vec<(NodeId, u64)> {
+    let mut peer = replica_with(key, &huge_base());
+    let options = GetOptions { r: Quorum::One, timeout_ms: 2_000, ..GetOptions::default() };
+    let request = ClientRequest::Get(ClientGet { projection, ..ClientGet::new(key.clone(), options) });
+    local.step(Input::Client { request_id: ClientRequestId(local.now), request });
+    let mut source = None;
+    let mut transfers = Vec::new();
+    let mut replies = Vec::new();
+    for now_ms in 0..delays.transfer + 10 {
+        for (to, id, message) in std::mem::take(&mut local.sent) {
+            let PeerMessage::Read(read) = &message else { continue };
+            if read.omit_above_bytes > LIMITS.large_value_bytes {
+                source = Some(to);
+            }
+            peer.step(Input::Message { from: B, id, message });
+            let Some((.., PeerMessage::ReadReply(mut reply))) = peer.sent.pop() else { panic!("no reply") };
+            reply.header = header(reply.header.status);
+            let mut delay = if source == Some(to) { 0 } else { delays.others };
+            if reply.object_size() > MEDIUM_BYTES {
+                transfers.push((to, now_ms));
+                delay = delays.transfer;
+            }
+            replies.push((
+                now_ms + delay,
+                Input::Message { from: to, id, message: PeerMessage::ReadReply(reply) },
+            ));
+        }
+        for (_, reply) in replies.extract_if(.., |(due_ms, _)| *due_ms <= now_ms) {
+            local.step(reply);
+        }
+        local.now += 1_000;
+        local.step(Input::Timer);
+    }
+    assert!(matches!(local.take_response(), Response::Get(Ok(_))));
+    transfers
+}
+
+#[test]
+fn huge_value_is_transferred_once() {
+    let selectors = vec![gramme_object::Selector::Sample { count: -10_000, seed: 1 }];
+    let too_large = Projection { selectors, ..Projection::default() };
+    for projection in [None, Some(too_large)] {
+        let (mut local, key) = non_owner();
+        local.connect();
+        let transfers = huge_transfers(&mut local, &key, projection, Delays { transfer: 150, others: 10 });
+        assert!(matches!(transfers[..], [(_, 1)]), "{transfers:?}");
+    }
+}
+
+#[test]
+fn slow_transfer_is_hedged_until_its_rate_is_known() {
+    let (mut local, key) = non_owner();
+    local.connect();
+    let delays = Delays { transfer: 300, others: 0 };
+    let first = huge_transfers(&mut local, &key, None, delays);
+    assert!(matches!(first[..], [(_, 1), (_, 150..)]), "{first:?}");
+    let second = huge_transfers(&mut local, &key, None, delays);
+    assert!(matches!(second[..], [(source, 1)] if source != first[0].0), "{second:?}");
+}
+
+#[test]
+fn slow_transfer_is_hedged_at_owner_that_replies_late() {
+    let (mut local, key) = non_owner();
+    local.connect();
+    let transfers = huge_transfers(&mut local, &key, None, Delays { transfer: 450, others: 200 });
+    assert_eq!(transfers.len(), 2, "{transfers:?}");
+}
+
 #[test]
 fn stored_collection_does_not_retain_message() {
     let (dot, message) = Remote::base(&[]).patch(2, set("a")).whole();
@@ -562,7 +686,7 @@ fn head_decodes_only_with_its_own_layers() {
     for layers in [Vec::new(), vec![other], vec![own.slice(1..)], vec![own; 2]] {
         let damaged = read(layers);
         assert!(damaged.decode().is_err_and(gramme_object::DecodeError::is_corruption));
-        assert!(IncomingObject::decode(damaged.encoded()).is_err());
+        assert!(IncomingObject::decode(damaged.into_message()).is_err());
     }
 }
 
@@ -585,7 +709,7 @@ pub(crate) fn patch_without_lower_patch_is_not_stored() {
 fn purged_layer_is_missing() {
     let base = Remote::base(&[expire(10)]);
     let incoming =
-        IncomingObject::decode(base.patch(2, expire(1_000)).without_layers().1).expect("an object");
+        IncomingObject::decode(base.patch(2, expire(1_000)).without_layers().1.into()).expect("an object");
     let mut purged = base.state;
     purged.purge_all();
     assert_eq!(incoming.complete(&purged, |_| false), Err(vec![BASE]));
@@ -607,7 +731,7 @@ fn overtaken_patch_is_awaited_and_then_sent_without_base() {
     assert_eq!(withheld(&write.object), [BASE]);
 }
 
-fn withheld(object: &Bytes) -> Vec<Dot> {
+fn withheld(object: &MessageObject) -> Vec<Dot> {
     match IncomingObject::decode(object.clone()).expect("an object") {
         IncomingObject::Whole(_) => Vec::new(),
         IncomingObject::WithoutLayers(partial) => partial.withheld().collect(),
@@ -631,13 +755,13 @@ fn hint_has_only_layers_that_owner_requests() {
     let owner = harness.owners_of(&key)[0];
     harness.step(Input::PeerUp(owner));
     let (_, id, object) = harness.take_sent_hints().pop().expect("a hint");
-    assert_eq!(withheld(&object), [BASE, patched.dot]);
+    assert_eq!(withheld(&object.into()), [BASE, patched.dot]);
 
     let reply = HintReply { header: header(ReplicaStatus::MissingLayers), missing_layers: vec![patched.dot] };
     harness.step(Input::Message { from: owner, id, message: PeerMessage::HintReply(reply) });
     harness.commit_all();
     let (_, id, object) = harness.take_sent_hints().pop().expect("a second attempt");
-    assert_eq!(withheld(&object), [BASE]);
+    assert_eq!(withheld(&object.into()), [BASE]);
     assert!(!harness.hints.is_empty());
     harness.reply_to_hint(owner, id, ReplicaStatus::DoneSynced);
     harness.commit_all();
@@ -669,7 +793,8 @@ fn exchange_transfers_only_missing_layers_in_both_directions() {
 
     let mut local = replica_with(&crdt_key(), &ours);
     local.connect();
-    let mut page = request_page_of(&mut local, compared.objects);
+    let rows = compared.objects.into_iter().map(|(key, object)| (key, object.to_bytes())).collect();
+    let mut page = request_page_of(&mut local, rows);
     if let Input::Message { message: PeerMessage::CompareRangeReply(reply), .. } = &mut page {
         reply.missing_keys = compared.missing_keys;
     }
@@ -690,7 +815,11 @@ fn reply_to_outdated_repair_names_withheld_layer_and_has_only_its_successor() {
         header: replica.header_for(&crdt_key()),
         key: crdt_key(),
         position: gramme_quorum::ReplicaPosition::default(),
-        object: OutgoingObject::without_layers(&old.state, 0, |_| true).expect("a patch").bytes(),
+        object: OutgoingObject::without_layers(&old.state, 0, |_| true)
+            .expect("a patch")
+            .to_message()
+            .to_bytes()
+            .into(),
     };
     replica.step(Input::Message { from: B, id: RequestId(9), message: PeerMessage::Repair(repair) });
     replica.commit_all();
@@ -828,12 +957,12 @@ fn replica_with_low_disk_requests_only_layers_that_it_can_store() {
 }
 
 #[test]
-fn put_does_not_retain_resent_layers() {
+fn put_does_not_copy_resent_layers() {
     let mut harness = owner_with(&Remote::base(&[]));
     let (id, _) = write_without_c(&mut harness, set("a"));
     harness.request_layers(C, id, &[BASE]);
     let (.., write) = harness.take_writes().pop().expect("a write");
-    assert!(write.object.is_unique());
+    assert_eq!(write.object.deferred_bytes(), write.object.len());
 }
 
 #[test]

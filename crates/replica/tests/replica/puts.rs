@@ -1,6 +1,5 @@
 //! Tests for put coordination: forwarding, write quorums and deduplication.
 
-use bytes::Bytes;
 use gramme_api::{ClientPut, Response};
 use gramme_object::{Content, Key, Mutation, Object, Sibling, Timestamp, WriteOp};
 use gramme_quorum::{GetOptions, PutError, Quorum, ReplicaPosition};
@@ -180,7 +179,7 @@ fn put_is_resent_with_same_dot_at_later_epoch() {
             header,
             position: ReplicaPosition::default(),
             superseded: Vec::new(),
-            object: Bytes::new(),
+            object: Default::default(),
             missing_layers: Vec::new(),
         })
     };
@@ -289,7 +288,7 @@ fn writes_within_one_millisecond_are_ordered_by_clock() {
             harness.now = harness.now.next_multiple_of(1_000) + micros;
             harness.put(1, ClientPut { key, change: change.clone(), ..client_put("x") });
             let (_, _, write) = harness.take_writes().pop().expect("a write");
-            Object::decode(&write.object).expect("an object").newest_timestamp()
+            write.object.decode().expect("an object").newest_timestamp()
         });
         assert!(timestamps.is_sorted_by(|earlier, later| earlier < later), "{bucket_type}: {timestamps:?}");
         assert_eq!(timestamps[0].millis(), timestamps[2].millis());
@@ -306,7 +305,7 @@ fn timestamps_stay_monotonic_when_clock_goes_back() {
         harness.put(request_id, ClientPut { key, ..client_put("x") });
         let (_, _, write) = harness.take_writes().pop().expect("a write");
         harness.commit_all();
-        Object::decode(&write.object).expect("an object").newest_timestamp()
+        write.object.decode().expect("an object").newest_timestamp()
     };
     let first = timestamp(&mut harness, 1);
     harness.skew = -2_000_000;

@@ -206,7 +206,7 @@ fn recovery_ends_only_after_missing_rows_are_durable() {
         harness.commit_all();
         let id = harness.last_id("CompareRange");
         let object = value(Dot::new(Actor(9), 1));
-        let stored = if is_accepted { object.encode().into() } else { "damaged".into() };
+        let stored = if is_accepted { object.encode().into() } else { b"damaged".to_vec().into() };
         let reply = CompareRangeReply {
             last_key: None,
             header: header(ReplicaStatus::DoneSynced),

@@ -610,7 +610,7 @@ fn tombstone_gc_reaches_every_partition_despite_many_deletes() {
     let delete = |harness: &mut Harness, key: Key, partition, counter| {
         let header = gramme_wire::peer::RequestHeader { partition, ..harness.header() };
         let object = tombstone(Dot::new(Actor(2), counter), &Context::new());
-        let repair = Repair { header, key, position: ReplicaPosition::default(), object };
+        let repair = Repair { header, key, position: ReplicaPosition::default(), object: object.into() };
         harness.step(Input::Message { from: B, id: RequestId(5), message: PeerMessage::Repair(repair) });
         harness.commit_all();
     };

@@ -256,7 +256,7 @@ fn late_put_does_not_split_its_batch() {
 fn large_write_runs_outside_the_step_and_does_not_shrink_batches() {
     let (mut harness, job) = running(bulk_write());
     for request in 2..4 {
-        harness.put(request, commands(vec![Command::AddMembers(vec![request.to_string().into()])]));
+        harness.put(request, commands(vec![Command::AddMembers([request.to_string().into()].into())]));
     }
     assert!(harness.take_writes().is_empty());
     harness.now += 60_000;

@@ -184,7 +184,7 @@ fn busy_leaf_does_not_stop_scrub() {
                 header: harness.header(),
                 key: busy.clone(),
                 position: ReplicaPosition::default(),
-                object,
+                object: object.into(),
             };
             harness.step(Input::Message { from: B, id: RequestId(9), message: PeerMessage::Repair(repair) });
         };

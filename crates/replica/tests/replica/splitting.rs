@@ -54,7 +54,7 @@ fn put_continues_in_correct_half_after_split() {
             header,
             position: write.position,
             superseded: Vec::new(),
-            object: bytes::Bytes::new(),
+            object: bytes::Bytes::new().into(),
             missing_layers: Vec::new(),
         };
         harness.step(Input::Message { from, id, message: PeerMessage::WriteReply(reply) });
@@ -120,7 +120,7 @@ fn actor_epoch_of_one_half_does_not_apply_to_other_half() {
             header,
             position: write.position,
             superseded: Vec::new(),
-            object: bytes::Bytes::new(),
+            object: bytes::Bytes::new().into(),
             missing_layers: Vec::new(),
         };
         harness.step(Input::Message { from, id, message: PeerMessage::WriteReply(reply) });

@@ -595,7 +595,7 @@ fn read_needs_both_owner_sets() {
     owner.advance(SECOND + 1_000);
     owner.node.take_response();
     owner.start_get();
-    owner.accept(B, Some(&Object::decode(&stored).expect("an object")));
+    owner.accept(B, Some(&stored.decode().expect("an object")));
     owner.assert_waiting();
     // C lacks the version, so it is written again.
     owner.accept(C, None);
@@ -769,7 +769,7 @@ fn expired_keys_are_reported_without_repeated_scans() {
 fn read_during_write(owner: &mut Owner) -> (RequestId, StrictRequest) {
     owner.start_increment();
     owner.accept(B, None);
-    let first = Object::decode(&owner.take_request(C).1.write.expect("a write")).expect("an object");
+    let first = owner.take_request(C).1.write.expect("a write").decode().expect("an object");
     owner.accept(B, None);
     assert_eq!(owner.take_number(), 1);
     let options = GetOptions { timeout_ms: 5_000, ..GetOptions::default() };

@@ -197,7 +197,7 @@ fn late_messages_do_not_undo_delete_after_gc() {
         (ReplicaStatus::Superseded, vec![value.dot])
     );
     // The reply includes the superseding version, which no other replica may have yet.
-    let instead = Object::decode(&repair_reply.object).expect("an object");
+    let instead = repair_reply.object.decode().expect("an object");
     assert_eq!(instead.versions().dots().collect::<Vec<_>>(), [rewrite.dot]);
     // The client had read only the old value, so its write becomes a sibling of the new value.
     let (late, _) = harness.put_through(ClientPut { context: Some(context), ..client_put("late") });
@@ -292,7 +292,7 @@ fn harness_with_superseded_version(by: &Object, disk_pressure: DiskPressure) -> 
                     header,
                     position,
                     superseded,
-                    object: object.clone(),
+                    object: object.clone().into(),
                     missing_layers: Vec::new(),
                 })
             }

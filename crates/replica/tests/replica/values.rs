@@ -30,10 +30,10 @@ fn large_object() -> Object {
     Object::from_write(&gramme_vclock::Context::new(), dot, sibling)
 }
 
-/// Returns the recipient of each sent read, and whether the read requests values of any size.
+/// Returns the recipient of each sent read, and whether the read requests large values.
 fn sent_reads(harness: &Harness) -> Vec<(NodeId, bool)> {
     let read = |(to, _, message): &(NodeId, RequestId, PeerMessage)| match message {
-        PeerMessage::Read(read) => Some((*to, read.omit_above_bytes == 0)),
+        PeerMessage::Read(read) => Some((*to, read.omit_above_bytes != LIMITS.large_value_bytes)),
         _ => None,
     };
     harness.sent.iter().filter_map(read).collect()

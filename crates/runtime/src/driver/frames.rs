@@ -1,4 +1,7 @@
 //! Converts frames received on connections to replica inputs, and the replica's messages to frames.
+//!
+//! Large messages of peers are converted on other threads, because that visits every member of their collections
+//! (`object/src/message.rs`). The connection's memory limits cover them while they wait.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -6,11 +9,12 @@ use std::time::Duration;
 use gramme_api::{ClientRequest, Response};
 use gramme_base::ClusterVersion;
 use gramme_config::config::AUDIT_TARGET;
+use gramme_connections::offload::Offload;
 use gramme_connections::{ClientId, offload};
-use gramme_object::ReplyObject;
+use gramme_object::{ReplyObject, UnpreparedObject};
 use gramme_ring::{Layout, NodeId};
 use gramme_step::{Input, RequestId};
-use gramme_transport::raw::{Connection, ConnectionEvent, Frame, FrameHeader, Kind, Protocol};
+use gramme_transport::raw::{Connection, ConnectionEvent, Frame, FrameHeader, Kind, Protocol, RecvPermit};
 use gramme_transport::{Role, SendError};
 use gramme_wire::peer::{Priority, ReadReply, ReplicaStatus, ReplyHeader, Unsupported};
 use gramme_wire::{ClientMessage, PeerMessage, WireError, client};
@@ -27,6 +31,71 @@ use crate::metrics::Rejection;
 pub(super) const REMOVED: &str = "this node or client was removed from the cluster";
 /// The maximum length of the reason for a denial. It keeps the reply small enough to fit in a full send buffer.
 const MAX_REASON_BYTES: usize = 512;
+
+/// The queues for work on the large messages of peers.
+#[derive(Debug)]
+pub(super) struct MessageQueues {
+    /// Decoding is fast unless a message lists many members, so large strings do not wait for collections here.
+    decoding: Offload,
+    foreground: Offload,
+    background: Offload,
+}
+
+impl MessageQueues {
+    pub(super) fn new(threads: usize) -> Self {
+        Self {
+            decoding: Offload::new(threads),
+            foreground: Offload::new(threads),
+            background: Offload::new(threads / 2),
+        }
+    }
+
+    /// Returns the queue for encoding and preparing collections.
+    pub(super) const fn for_collections(&self, priority: Priority) -> &Offload {
+        match priority {
+            Priority::Foreground => &self.foreground,
+            Priority::Background => &self.background,
+        }
+    }
+
+    /// Decodes a frame, and prepares its collections unless it expires first.
+    async fn decode(
+        &self,
+        frame: Frame,
+        expires_at: Option<Instant>,
+        supported: ClusterVersion,
+    ) -> Result<PeerMessage, WireError> {
+        let frame_bytes = frame.size();
+        let decode = move || -> Result<_, WireError> {
+            let mut message = PeerMessage::decode(frame.method, frame.body, supported)?;
+            let bytes = message.unprepared_objects().iter().map(UnpreparedObject::collection_bytes).sum();
+            Ok((message, bytes))
+        };
+        let (mut message, collection_bytes) = self.decoding.spawn(decode).await?;
+        if !offload::is_large(collection_bytes) {
+            return Ok(message);
+        }
+        let queue = self.for_collections(message.priority());
+        let prepare = move || {
+            if expires_at.is_none_or(|at| Instant::now() <= at) {
+                for object in message.unprepared_objects() {
+                    object.prepare(frame_bytes);
+                }
+            }
+            message
+        };
+        Ok(queue.spawn(prepare).await)
+    }
+}
+
+/// A large frame from a peer that was decoded on another thread.
+pub(super) struct DecodedFrame {
+    connection: Connection,
+    header: FrameHeader,
+    expires_at: Option<Instant>,
+    message: Result<PeerMessage, WireError>,
+    permit: RecvPermit,
+}
 
 impl Worker {
     /// Sends a message to a peer. Returns an `Undelivered` input for the replica if a request cannot be sent.
@@ -45,6 +114,9 @@ impl Worker {
             let _ = duplicate.send_with(priority, frame_header, |out| message.encode(out));
         }
         let sent = match connection {
+            Some(connection) if offload::is_large(message.deferred_bytes()) => {
+                self.send_large(connection, frame_header, message.clone())
+            }
             Some(connection) => connection.send_with(priority, frame_header, |out| message.encode(out)),
             None => Err(SendError::Closed),
         };
@@ -71,9 +143,41 @@ impl Worker {
         None
     }
 
+    #[cold]
+    fn send_large(
+        &self,
+        connection: &Connection,
+        header: FrameHeader,
+        message: PeerMessage,
+    ) -> Result<(), SendError> {
+        let permit = connection.reserve_large(message.deferred_bytes())?;
+        let priority = message.priority();
+        let encode = move || {
+            let mut body = Vec::new();
+            message.encode(&mut body);
+            body.shrink_to_fit();
+            // If the connection has closed, the message is lost like any other in its queue.
+            if permit.send(transport_priority(&message), header.with_body(body.into()))
+                == Err(SendError::TooLarge)
+            {
+                tracing::error!(message = message.name(), "a message is too large to be sent");
+            }
+        };
+        let shared = Arc::clone(&self.shared);
+        tokio::spawn(async move { shared.message_queues.for_collections(priority).spawn(encode).await });
+        Ok(())
+    }
+
     pub(super) fn on_connection_event(&mut self, event: ConnectionEvent) {
         match event {
             ConnectionEvent::Frames { connection, frames, received, permit } => {
+                // A large frame has its own stream, so it arrives alone and in no particular order.
+                if let [frame] = &frames[..]
+                    && offload::is_large(frame.size())
+                    && matches!((connection.protocol(), connection.role()), (Protocol::Node, Role::Node(_)))
+                {
+                    return self.decode_large(connection, frame.clone(), received, permit);
+                }
                 let now = Instant::now();
                 let frames =
                     frames.into_iter().filter(|frame| expires_at(frame, received).is_none_or(|at| now <= at));
@@ -98,25 +202,59 @@ impl Worker {
         }
     }
 
+    #[cold]
+    fn decode_large(&self, connection: Connection, frame: Frame, received: Instant, permit: RecvPermit) {
+        let header = frame.header();
+        let expires_at = expires_at(&frame, received);
+        let supported = self.replica.supported_version();
+        let worker = self.queues[self.index].clone();
+        let shared = Arc::clone(&self.shared);
+        tokio::spawn(async move {
+            let message = shared.message_queues.decode(frame, expires_at, supported).await;
+            let decoded = DecodedFrame { connection, header, expires_at, message, permit };
+            // If the worker has exited, the node is stopping.
+            let _ = worker.send(WorkerMessage::Decoded(Box::new(decoded)));
+        });
+    }
+
+    pub(super) fn on_decoded(&mut self, frame: DecodedFrame) {
+        let DecodedFrame { connection, header, expires_at, message, permit } = frame;
+        if expires_at.is_some_and(|at| Instant::now() > at) {
+            return;
+        }
+        match message {
+            Ok(message) => self.on_peer_message(connection.role_id(), &connection, header.id, message),
+            Err(error) => self.on_undecodable(&connection, header, error),
+        }
+        self.retain_permit(permit);
+    }
+
     fn on_peer_frames(&mut self, node: NodeId, connection: &Connection, frames: impl Iterator<Item = Frame>) {
         for frame in frames {
-            let method = frame.method;
-            let id = frame.id;
-            let kind = frame.kind;
-            match PeerMessage::decode(method, frame.body, self.replica.supported_version()) {
-                Ok(message) => self.on_peer_message(node, connection, id, message),
-                Err(error) if error.is_unsupported() => {
-                    self.record_unsupported(connection, method, error);
-                    // An unsupported reply is treated as lost, because its request may have been executed.
-                    if kind == Kind::Request {
-                        self.send(node, id, 0, &PeerMessage::Unsupported(Unsupported { method }));
+            let header = frame.header();
+            match PeerMessage::decode(header.method, frame.body, self.replica.supported_version()) {
+                Ok(message) => self.on_peer_message(node, connection, header.id, message),
+                Err(error) => {
+                    self.on_undecodable(connection, header, error);
+                    if connection.is_closed() {
+                        return;
                     }
                 }
-                Err(error) => {
-                    tracing::error!(peer = %node, %error, "undecodable message; closing the connection");
-                    return connection.close("undecodable message");
-                }
             }
+        }
+    }
+
+    fn on_undecodable(&self, connection: &Connection, header: FrameHeader, error: WireError) {
+        let FrameHeader { kind, method, id, .. } = header;
+        let node = connection.role_id();
+        if !error.is_unsupported() {
+            tracing::error!(peer = %node, %error, "undecodable message; closing the connection");
+            return connection.close("undecodable message");
+        }
+        self.record_unsupported(connection, method, error);
+        // An unsupported reply is treated as lost, because its request may have been executed.
+        if kind == Kind::Request {
+            self.send(node, id, 0, &PeerMessage::Unsupported(Unsupported { method }));
         }
     }
 

@@ -28,6 +28,7 @@ use tokio::time::Instant;
 use super::admission::{Admission, Attempts};
 use super::disk::Commits;
 use super::disk_monitor::DiskMonitor;
+use super::frames::MessageQueues;
 use super::peers::PeerSnapshot;
 use super::read_queue::ReadPools;
 use super::request_queue::{self, RequestQueue};
@@ -96,6 +97,7 @@ pub struct Shared {
     pub offload: Offload,
     /// The queue for large writes to collections. They lock their keys, so they must not wait behind reads.
     pub(super) write_offload: Offload,
+    pub(super) message_queues: MessageQueues,
     /// The interpreter for scripts. Until it is set, and after it is dropped, scripts fail as if the node were busy.
     pub script_runner: OnceLock<Weak<dyn ScriptRunner>>,
     /// The cluster's users, or `None` until this node has received them.
@@ -164,6 +166,7 @@ impl Shared {
             slow_log: SlowLog::new(Duration::from_millis(slow_log_threshold_ms as u64)),
             offload: Offload::new(config.worker_threads.into()),
             write_offload: Offload::new(config.worker_threads.max(2).into()),
+            message_queues: MessageQueues::new(config.worker_threads.max(2).into()),
             script_runner: OnceLock::new(),
             users: Mutex::default(),
             strict_keys: Mutex::default(),

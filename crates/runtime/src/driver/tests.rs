@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::FutureExt;
 use gramme_api::{Access, ClientGet, ClientPut, ClientRequest, Response, Role};
 use gramme_base::ClusterVersion;
 use gramme_config::bootstrap::{NodeSpec, bootstrap};
@@ -29,7 +30,7 @@ use gramme_wire::ClientMessage;
 use gramme_wire::client::{
     CheckDisk, Get, GetRing, GetTime, IndexQuery, Put, RangeQuery, ReportRepair, Watch,
 };
-use gramme_wire::peer::{KeyRange, PendingRepair};
+use gramme_wire::peer::{KeyRange, PendingRepair, Priority};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
@@ -226,6 +227,51 @@ async fn network_partition_is_detected_tolerated_and_healed() {
     // The failed write may still be stored, as a sibling.
     let found = values(&cluster.get(3, "key", Quorum::All).await);
     assert_eq!(found.len(), 4, "{found:?}");
+    cluster.stop().await;
+}
+
+/// Time is not paused here, because it would not advance while a blocking thread is busy.
+#[tokio::test]
+async fn workers_neither_encode_nor_decode_large_collection() {
+    let directory = bootstrap_cluster();
+    let cluster = Cluster::start(directory.path(), 1).await;
+    let options = PutOptions { w: Quorum::All, timeout_ms: 30_000, ..PutOptions::default() };
+    let put = async |put| {
+        let request = ClientRequest::Put(Box::new(ClientPut { options, ..put }));
+        is_ok(&cluster.nodes[&1].handle.request(request).await.expect("a response"))
+    };
+    let write = async |name: &str, fields: Range<u8>| {
+        let key = Key::new(gramme_object::REDIS_TYPE, "0", name).expect("a key");
+        let fields = fields.map(|n| (vec![n].into(), vec![n; 10_000].into())).collect();
+        let change = WriteOp::Commands(vec![Command::SetFields(fields)]);
+        put(ClientPut { change, ..ClientPut::new(key, None) }).await
+    };
+    while !write("small", 0..1).await {
+        sleep(Duration::from_millis(10)).await;
+    }
+    assert!(write("large", 0..20).await);
+    // Each node is either the sender or a receiver of the new base. Only that is large, and not the forwarded put.
+    for (number, node) in &cluster.nodes {
+        let mut busy_threads = Vec::new();
+        for _ in 0..2 {
+            let (finish, finished) = oneshot::channel::<()>();
+            let job = node
+                .handle
+                .shared
+                .message_queues
+                .for_collections(Priority::Foreground)
+                .spawn(|| finished.blocking_recv());
+            assert!(job.now_or_never().is_none());
+            busy_threads.push(finish);
+        }
+        let mut fold = std::pin::pin!(write("large", 20..40));
+        assert!(timeout(SECOND / 2, &mut fold).await.is_err(), "node {number}");
+        assert!(write("small", 0..1).await);
+        let string = ClientPut::new(key_of("string"), Some(Content::from_body(&vec![0; 300_000])));
+        assert!(put(string).await);
+        drop(busy_threads);
+        assert!(fold.await);
+    }
     cluster.stop().await;
 }
 

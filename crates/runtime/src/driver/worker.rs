@@ -24,6 +24,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, Sleep};
 
 use super::disk::Disk;
+use super::frames::DecodedFrame;
 use super::handle::Shared;
 use super::peers::PeerSnapshot;
 use super::read_queue::{ReadQueue, ReadSlot};
@@ -95,6 +96,8 @@ pub(super) enum WorkerMessage {
     Cancel(ConnectionId, u64),
     /// The window of a connection with waiting reads may have room again.
     ResumeReads(ConnectionId),
+    /// Another thread has decoded a frame of one of this worker's connections.
+    Decoded(Box<DecodedFrame>),
     Control(ControlEvent),
     /// Another worker has changed the shard's timer deadline.
     TimerChanged,
@@ -308,6 +311,7 @@ impl Worker {
                 }
             }
             WorkerMessage::ResumeReads(connection) => self.resume_reads(connection),
+            WorkerMessage::Decoded(frame) => self.on_decoded(*frame),
             message => self.outboxes[shard].push(message),
         }
     }
@@ -390,7 +394,7 @@ impl Worker {
                 WorkerMessage::Control(control_event) => self.control_events.push_back(control_event),
                 // `poll_sources` reads the new deadline in the next iteration.
                 WorkerMessage::TimerChanged => {}
-                WorkerMessage::Batch(_) | WorkerMessage::ResumeReads(_) => {
+                WorkerMessage::Batch(_) | WorkerMessage::ResumeReads(_) | WorkerMessage::Decoded(_) => {
                     unreachable!("`dispatch` handles these")
                 }
             }

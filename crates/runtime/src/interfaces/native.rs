@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use gramme_api::{ClientGet, ClientPut, ClientRequest, ClientWatch, Response, Role};
-use gramme_object::{Command, ETag, Key, Precondition, WriteOp};
+use gramme_object::{Command, ETag, Key, Precondition, VisibleObject, WriteOp};
 use gramme_quorum::{GetError, GetOptions, PutError, PutOptions};
 use gramme_wire::ClientMessage;
 use gramme_wire::client::{
@@ -188,7 +188,7 @@ pub(crate) fn without_value(message: ClientMessage) -> ClientMessage {
 
 /// Returns the approximate size of the reply to a successful get or query, or `None` for any other message.
 pub(crate) fn result_bytes(message: &ClientMessage) -> Option<usize> {
-    let size = |found: &GetResult| found.context.len() + found.object.len();
+    let size = |found: &GetResult| found.context.len() + found.object.size();
     match message {
         ClientMessage::GetReply(GetReply { outcome: Ok(found), .. }) => Some(size(found)),
         ClientMessage::RangeQueryReply(RangeQueryReply { outcome: Ok(page), .. }) => {
@@ -208,6 +208,7 @@ pub(crate) fn result_bytes(message: &ClientMessage) -> Option<usize> {
 pub(crate) fn collection_bytes(response: &Response) -> usize {
     match response {
         Response::Get(Ok(found)) => found.object.collection_bytes(),
+        Response::Put(Ok(stored)) => stored.object.as_ref().map_or(0, VisibleObject::collection_bytes),
         Response::IndexQuery(Ok(page)) => {
             page.items.iter().flat_map(|item| &item.value).map(|found| found.object.collection_bytes()).sum()
         }

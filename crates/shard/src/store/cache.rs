@@ -780,7 +780,7 @@ fn detach(cached: &mut CachedObject) {
 
 #[cfg(test)]
 mod tests {
-    use gramme_object::{Content, IncomingObject, Key, Object, Sibling, Timestamp};
+    use gramme_object::{Content, IncomingObject, Key, Object, Sibling, Timestamp, WholeObject};
     use gramme_ring::{KeyHash, PartitionId};
     use gramme_step::{DurabilityLevel, RequestId, WriteOptions, WriteWaiter};
     use gramme_vclock::{Actor, Context, Dot};
@@ -861,7 +861,8 @@ mod tests {
     #[test]
     fn writes_queued_for_load_are_counted_in_bytes() {
         let merge = |bytes: usize| {
-            let incoming = IncomingObject::whole(Object::new(), vec![0; bytes].into());
+            let incoming =
+                IncomingObject::Whole(WholeObject { object: Object::new(), message: vec![0; bytes].into() });
             let level = DurabilityLevel::Written;
             let priority = gramme_wire::peer::Priority::Foreground;
             let write_options = WriteOptions { writer: WriteWaiter::None, level, priority };
@@ -922,7 +923,7 @@ mod tests {
     fn entry_that_outlives_neighbors_leaves_its_allocation() {
         let mut cache = filled(1_000);
         read(&mut cache, 0..1);
-        let before = cache.cached(&hashed_key(0)).expect("an entry").stored.encoded();
+        let before = cache.cached(&hashed_key(0)).expect("an entry").stored.head().clone();
         read(&mut cache, 1_000..1_001);
         assert!(before.is_unique() && !cache.is_absent(&hashed_key(0)));
     }
@@ -1043,7 +1044,7 @@ mod tests {
     fn working_set_does_not_retain_message() {
         for bytes in [10, LARGE_OBJECT_BYTES] {
             let name = hashed_key(1);
-            let encoded = cached(bytes).stored.encoded();
+            let encoded = cached(bytes).stored.head().clone();
             let message = Bytes::from([&name.key.as_bytes()[..], &encoded[..]].concat());
             let key_bytes = name.key.as_bytes().len();
             let key = Key::from_bytes(message.slice(..key_bytes)).expect("a key");

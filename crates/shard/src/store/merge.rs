@@ -11,7 +11,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use gramme_api::{HashedKey, Namespace, digest_of};
 use gramme_base::{debug_panic, planted};
-use gramme_object::{IncomingObject, Object, OutgoingObject, Sibling, WholeObject, limits};
+use gramme_object::{IncomingObject, MessageObject, Object, OutgoingObject, Sibling, WholeObject, limits};
 use gramme_ring::NodeId;
 use gramme_step::{
     BatchOp, BatchSeq, CachedObject, CommitWaiter, DurabilityLevel, KeyOp, NewDots, Rejection, RowSummary,
@@ -31,8 +31,8 @@ pub(super) fn min_level(hashed_key: &HashedKey) -> DurabilityLevel {
 /// An incoming object after the replica has supplied its withheld layers and removed its superseded versions.
 struct Accepted {
     object: Object,
-    /// The received bytes, if they are still the encoding of `object`.
-    received: Option<Bytes>,
+    /// The received object, if it is still the same as `object`.
+    received: Option<MessageObject>,
     superseded: Vec<Dot>,
     /// Whether the key had versions, and none of those that the merge can remove needs a tombstone.
     has_ended: bool,
@@ -176,7 +176,7 @@ impl ShardStore {
     ) -> Result<Accepted, MissingLayers> {
         let mut superseded = Vec::new();
         let (mut object, received) = match incoming {
-            IncomingObject::Whole(WholeObject { object, stored }) => (object, Some(stored)),
+            IncomingObject::Whole(WholeObject { object, message }) => (object, Some(message)),
             IncomingObject::WithoutLayers(partial) => {
                 let is_superseded = |dot| self.is_superseded(hashed_key, &old.object, dot, false);
                 superseded.extend(partial.withheld().filter(|dot| is_superseded(*dot)));
@@ -276,7 +276,7 @@ impl ShardStore {
         let Accepted { object, received, superseded, has_ended } = accepted;
         let new = merged.as_ref().unwrap_or(&object);
         let is_same = *new == *old.object;
-        let encoded = received.filter(|_| merged.is_none());
+        let encoded = received.filter(|_| merged.is_none()).and_then(MessageObject::into_encoded);
         let bytes = encoded.as_ref().map_or_else(|| new.encoded_len(), Bytes::len);
         let is_all_superseded = !superseded.is_empty() && object.versions().is_empty();
         let status = if is_all_superseded { ReplicaStatus::Superseded } else { done_status(level) };
@@ -289,12 +289,12 @@ impl ShardStore {
                 let object = match writer {
                     WriteWaiter::Peer { dot: None, .. } => {
                         match OutgoingObject::without_layers(new, 0, |dot| object.has_received(dot)) {
-                            Some(partial) => partial.bytes(),
-                            None if is_same => old.stored.encoded(),
-                            None => new.encode().into(),
+                            Some(partial) => partial.to_message(),
+                            None if is_same => old.stored.clone().into_message(),
+                            None => MessageObject::new(new),
                         }
                     }
-                    _ => Bytes::new(),
+                    _ => MessageObject::default(),
                 };
                 (DurabilityLevel::Synced, Rejection::Superseded { dots: superseded, object })
             }

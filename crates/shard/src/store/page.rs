@@ -13,9 +13,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use bytes::Bytes;
 use gramme_api::HashedKey;
-use gramme_object::{IncomingObject, Object};
+use gramme_object::{IncomingObject, MessageObject, Object};
 use gramme_ring::PartitionId;
 use gramme_step::{
     BatchOp, BatchSeq, CachedObject, CommitWaiter, DurabilityLevel, NewDots, Rejection, StepContext,
@@ -63,9 +62,9 @@ impl ShardStore {
         cx: &mut StepContext,
         partition: PartitionId,
         scanned_at: ChangeMarker,
-        rows: Vec<(HashedKey, Bytes)>,
+        rows: Vec<(HashedKey, MessageObject)>,
         WriteOptions { writer, level, priority }: WriteOptions,
-    ) -> Vec<(HashedKey, Bytes)> {
+    ) -> Vec<(HashedKey, MessageObject)> {
         // The order also rules out that a peer has repeated a key.
         let is_sorted = rows.is_sorted_by(|(one, _), (next, _)| one < next);
         let Some(owned) = self.owned(partition).filter(|_| is_sorted) else { return rows };
@@ -84,13 +83,12 @@ impl ShardStore {
         let mut new_dots = NewDots::new();
         for (hashed_key, stored) in absent {
             if !cx.commits.is_full(&cx.limits, priority, queued_writes, bytes)
-                && let Ok(object) = Object::decode(&stored)
-                && let Some(object) =
-                    self.accept_verbatim(cx, &hashed_key, &old, IncomingObject::whole(object, stored.clone()))
+                && let Ok(incoming) = IncomingObject::decode(stored.clone())
+                && let Some(object) = self.accept_verbatim(cx, &hashed_key, &old, incoming)
                 && let Some(dots) = self.mark_seen(&hashed_key, &object, &writer)
             {
                 new_dots.extend(dots);
-                let new = old.replaced_by(Arc::new(object), Some(stored), &cx.limits);
+                let new = old.replaced_by(Arc::new(object), stored.into_encoded(), &cx.limits);
                 let first_change = changes.len();
                 let leaf = self.apply_change(cx, &hashed_key, &old, &new, &mut changes);
                 leaves.insert(self.leaf_of(&hashed_key), leaf);

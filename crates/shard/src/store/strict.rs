@@ -7,10 +7,9 @@
 
 use std::sync::Arc;
 
-use bytes::Bytes;
 use gramme_api::HashedKey;
 use gramme_base::{debug_panic, planted};
-use gramme_object::{Ballot, IncomingObject, Object, Rank, WholeObject};
+use gramme_object::{Ballot, IncomingObject, MessageObject, Object, Rank, WholeObject};
 use gramme_ring::{NodeId, PartitionId};
 use gramme_step::{
     Completion, DurabilityLevel, KeyOp, Rejection, ReplyTo, RequestId, StagedUpdate, StepContext,
@@ -41,7 +40,7 @@ pub(super) fn strict_waiter(
     reply_to: ReplyTo,
     partition: PartitionId,
     promise: Ballot,
-    version: Option<(Rank, Bytes)>,
+    version: Option<(Rank, MessageObject)>,
 ) -> WriteWaiter {
     let reply = Box::new(StrictReply { header: empty_header(ReplicaStatus::Failed), promise, version });
     WriteWaiter::Strict { reply_to, partition, reply }
@@ -116,7 +115,8 @@ impl ShardStore {
         } else {
             row_batch.max(owned.ballots_batch)
         };
-        let version = cached.object.rank().filter(|_| is_read).map(|rank| (rank, cached.stored.encoded()));
+        let version =
+            cached.object.rank().filter(|_| is_read).map(|rank| (rank, cached.stored.clone().into_message()));
         let status = status_if_eligible(self, partition, ReplicaStatus::DoneSynced);
         let waiter = strict_waiter(reply_to, partition, ballot, version);
         cx.notify_when_durable(batch, SYNCED, waiter, status, Rejection::None);
@@ -138,7 +138,7 @@ impl ShardStore {
         writer: &WriteWaiter,
         priority: Priority,
     ) -> Result<bool, ReplicaStatus> {
-        let WholeObject { object, stored } = incoming;
+        let WholeObject { object, message } = incoming;
         let owned = self.owned(hashed_key.partition).ok_or(ReplicaStatus::NotOwner)?;
         let old = self.cache.cached(hashed_key).cloned().ok_or(ReplicaStatus::DiskError)?;
         let rank = object.rank().filter(|_| object.siblings().len() == 1).ok_or(ReplicaStatus::Rejected)?;
@@ -159,7 +159,7 @@ impl ShardStore {
             return Err(ReplicaStatus::Overloaded);
         }
         if !cx.has_disk_space_to_replace(&old.object, &object)
-            && !self.take_recovery_space(cx, hashed_key, object.encode().len())
+            && !self.take_recovery_space(cx, hashed_key, message.len())
         {
             return Err(ReplicaStatus::DiskFull);
         }
@@ -171,7 +171,14 @@ impl ShardStore {
         self.stage(
             cx,
             hashed_key,
-            StagedUpdate { old: &old, object, encoded: Some(stored), new_dots, level: SYNCED, priority },
+            StagedUpdate {
+                old: &old,
+                object,
+                encoded: message.into_encoded(),
+                new_dots,
+                level: SYNCED,
+                priority,
+            },
         );
         Ok(true)
     }
@@ -192,8 +199,11 @@ impl ShardStore {
         let (status, rejection) = match self.merge_strict(cx, hashed_key, incoming, &writer, priority) {
             Ok(true) => (ReplicaStatus::DoneSynced, Rejection::None),
             Ok(false) => {
-                let object =
-                    self.cache.cached(hashed_key).map(|cached| cached.stored.encoded()).unwrap_or_default();
+                let object = self
+                    .cache
+                    .cached(hashed_key)
+                    .map(|cached| cached.stored.clone().into_message())
+                    .unwrap_or_default();
                 (ReplicaStatus::Superseded, Rejection::Superseded { dots, object })
             }
             Err(status) => return cx.notify(writer, status),
@@ -239,8 +249,8 @@ impl ShardContext<'_> {
                 return Err(ReplicaStatus::Overloaded);
             }
             let Some(stored) = write else { return Ok(None) };
-            let object = Object::decode(&stored).map_err(|_| ReplicaStatus::Rejected)?;
-            Ok(Some(Box::new(WholeObject { object, stored })))
+            let object = WholeObject::decode(stored).map_err(|_| ReplicaStatus::Rejected)?;
+            Ok(Some(Box::new(object)))
         };
         match admit() {
             Ok(write) => self.store.submit(self.cx, &hashed_key, KeyOp::Strict { reply_to, ballot, write }),

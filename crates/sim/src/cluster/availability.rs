@@ -185,7 +185,7 @@ impl Op {
             }
             Self::SetField => {
                 let field = (Bytes::from_static(b"time"), Bytes::from(now.to_string()));
-                WriteOp::Commands(vec![Command::SetFields(vec![field])])
+                WriteOp::Commands(vec![Command::SetFields([field].into())])
             }
         };
         let mut put = new_put(key, change, Consistency::Sloppy, TIMEOUT_MS);

@@ -165,11 +165,11 @@ impl IndexWorkload {
         let command = match rng.random_range(0..if is_concurrent { 6 } else { 12 }) {
             0 => Command::Delete,
             _ if number.is_multiple_of(3) => Command::set(content, Expiry::Never),
-            1 => Command::RemoveFields(vec!["a".into()]),
-            2..6 => Command::SetFields(vec![field("a", a)]),
+            1 => Command::RemoveFields(["a".into()].into()),
+            2..6 => Command::SetFields([field("a", a)].into()),
             6 => Command::Increment { field: Some("b".into()), by: 1 },
-            7 => Command::SetFields(vec![field("b", b)]),
-            8 => Command::RemoveFields(vec!["b".into()]),
+            7 => Command::SetFields([field("b", b)].into()),
+            8 => Command::RemoveFields(["b".into()].into()),
             // Enough fields that later writes are stored as patches.
             _ => Command::SetFields(
                 [("a", a), ("b", b), ("c", 1), ("d", 1), ("e", 1)]

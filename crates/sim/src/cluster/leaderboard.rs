@@ -52,7 +52,7 @@ fn name(member: usize) -> Bytes {
 fn other_command(number: usize, rng: &mut Rng) -> Command {
     let member = rng.random_range(COUNTED_MEMBERS..MEMBERS);
     if number > 0 && rng.random() {
-        return Command::RemoveScores(vec![name(member)]);
+        return Command::RemoveScores([name(member)].into());
     }
     let members = if number == 0 { COUNTED_MEMBERS..MEMBERS } else { member..member + 1 };
     Command::set_scores(

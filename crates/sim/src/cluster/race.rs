@@ -278,8 +278,8 @@ fn command(kind: Kind, op: Op, is_script: bool) -> Command {
         },
         Op::Delete => Command::Delete,
         Op::Replace { new, .. } => Command::set(content(new), Expiry::Never),
-        Op::AddBit(bit) => Command::AddMembers(vec![text(bit)]),
-        Op::RemoveBit(bit) => Command::RemoveMembers(vec![text(bit)]),
+        Op::AddBit(bit) => Command::AddMembers([text(bit)].into()),
+        Op::RemoveBit(bit) => Command::RemoveMembers([text(bit)].into()),
     };
     if is_script { Routine::Run(vec![command]).to_command() } else { command }
 }

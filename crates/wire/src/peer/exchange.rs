@@ -1,7 +1,6 @@
 //! Messages for anti-entropy exchanges and for retiring unused actors.
 
-use bytes::Bytes;
-use gramme_object::Key;
+use gramme_object::{Key, MessageObject};
 use gramme_ring::{NodeId, PartitionId, change::LayoutId};
 use gramme_vclock::{Actor, Context, SeenSet};
 
@@ -100,7 +99,7 @@ messages! {
     pub struct CompareRangeReply {
         pub header: ReplyHeader,
         /// The objects with versions that the requester lacks, without the layers that [`ComparedKey::context`] covers.
-        pub objects: Vec<(Key, Bytes)>,
+        pub objects: Vec<(Key, MessageObject)>,
         /// The keys for which the replica lacks versions.
         pub missing_keys: Vec<Key>,
         /// The hash up to which the comparison is complete.

@@ -9,7 +9,7 @@ use super::{RangeRows, ReadReplyExtras, ReplyHeader};
 pub struct ReadReply {
     pub header: ReplyHeader,
     /// The replica's versions of the key.
-    object: ReplyObject,
+    pub(super) object: ReplyObject,
     /// The replica's answers to a read's optional queries: superseded versions, seen session writes,
     /// omitted values and range rows.
     extras: Option<Box<ReadReplyExtras>>,

@@ -1,7 +1,6 @@
 //! Messages for strict keys (`docs/strict-protocol.md`).
 
-use bytes::Bytes;
-use gramme_object::{Ballot, Key, Rank};
+use gramme_object::{Ballot, Key, MessageObject, Rank};
 
 use super::header::{ReplyHeader, RequestHeader};
 use crate::message::messages;
@@ -12,8 +11,8 @@ messages! {
         pub header: RequestHeader,
         pub key: Key,
         pub ballot: Ballot,
-        /// The state to store, encoded as a stored object, or `None` for a read.
-        pub write: Option<Bytes>,
+        /// The state to store, or `None` for a read.
+        pub write: Option<MessageObject>,
     }
 
     /// The reply to [`StrictRequest`]. A successful reply is sent once the promise and the version are synced.
@@ -21,8 +20,8 @@ messages! {
         pub header: ReplyHeader,
         /// The ballot of the request, or the higher promise because of which the owner rejected it.
         pub promise: Ballot,
-        /// For a read, the rank of the owner's version and its state encoded as a stored object, if it has one.
-        pub version: Option<(Rank, Bytes)>,
+        /// For a read, the rank of the owner's version and its state, if it has one.
+        pub version: Option<(Rank, MessageObject)>,
     }
 }
 
