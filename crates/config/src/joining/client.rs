@@ -3,7 +3,7 @@
 use std::fs;
 use std::io::ErrorKind;
 use std::path::Path;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::Context;
 use gramme_api::{NodeTooOld, SigningKeys};
@@ -25,6 +25,8 @@ use crate::{certificates, removal, supported_version};
 
 /// The interval at which a node without a cluster checks for a join token or a ring file.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The time after which a rejected token is tried again. Its issuer may have been upgraded or repaired by then.
+const REJECTED_TOKEN_DELAY: Duration = Duration::from_secs(3_600);
 
 /// Returns `true` if this node has a ring file and was not removed from its cluster.
 pub fn belongs_to_cluster(config: &Config) -> bool {
@@ -35,7 +37,7 @@ pub fn belongs_to_cluster(config: &Config) -> bool {
 /// `token`.
 ///
 /// A node that was removed only accepts a token file that is newer than its removal. A failed attempt to join is
-/// retried, unless this node does not support the cluster version.
+/// retried, unless this node does not support the cluster version. After a rejection, the node waits for another token.
 pub fn wait_for_cluster(config: &Config, token: &Path) -> anyhow::Result<()> {
     let is_new = || {
         let modified_at = fs::metadata(token).and_then(|token| token.modified()).ok();
@@ -45,13 +47,23 @@ pub fn wait_for_cluster(config: &Config, token: &Path) -> anyhow::Result<()> {
     };
     tracing::info!(token_file = %token.display(), "this node belongs to no cluster or was removed; waiting for `gramme init` or a new join token");
     let mut last_error = String::new();
+    let mut rejected_token = String::new();
+    let mut retry_at = Instant::now();
     while !(belongs_to_cluster(config) && Store::exists(&config.data_dir)) {
         let joined = match fs::read_to_string(token) {
             Err(error) if error.kind() == ErrorKind::NotFound => None,
+            Err(error) => Some(Err(error.into())),
             Ok(text) if text.trim().is_empty() || !is_new() => None,
-            text => {
-                Some(text.map_err(Into::into).and_then(|text| join(config, &JoinToken::from_text(&text)?)))
-            }
+            Ok(text) if text == rejected_token && Instant::now() < retry_at => None,
+            Ok(text) => match JoinToken::from_text(&text).and_then(|token| join(config, &token)) {
+                Err(error) if error.is::<JoinError>() => {
+                    tracing::warn!(token_file = %token.display(), "cannot join the cluster; waiting for a new join token: {error:#}");
+                    rejected_token = text;
+                    retry_at = Instant::now() + REJECTED_TOKEN_DELAY;
+                    None
+                }
+                joined => Some(joined),
+            },
         };
         match joined {
             Some(Ok(node)) => {
@@ -157,7 +169,7 @@ fn parse_join_reply(response: JoinMessage) -> anyhow::Result<JoinReply> {
         JoinMessage::Rejected(JoinError::TooOld { cluster, supported }) => {
             Err(NodeTooOld { cluster, supported }.into())
         }
-        JoinMessage::Rejected(error) => Err(exit_error(REJECTED, error.to_string())),
+        JoinMessage::Rejected(error) => Err(error.into()),
         JoinMessage::Join(_) => Err(exit_error(REJECTED, "the cluster sent an unexpected response")),
     }
 }

@@ -16,6 +16,26 @@ use gramme_testkit::{TestCluster, supervise, wait_for};
 use rustix::process::Signal;
 
 #[test]
+fn waiting_node_replaces_rejected_join_token() -> anyhow::Result<()> {
+    supervise!();
+    let issuer = TestCluster::start(1)?;
+    let token = issuer.admin(0, &["token", "create"])?;
+    TestCluster::builder(1).configure()?.admin(0, &["join", &token])?;
+    let mut waiting = TestCluster::builder(1).setting("join_token_file", "'token'").configure()?;
+    let file = waiting.node_dir(0).join("token");
+    std::fs::write(&file, token)?;
+    waiting.restart(0)?;
+    let count = |text| std::fs::read_to_string(issuer.log(0)).unwrap_or_default().matches(text).count();
+    wait_for("the token is rejected", || count("denied a join request") > 0)?;
+    // The node reads the file every second.
+    std::thread::sleep(std::time::Duration::from_secs(3));
+    std::fs::write(&file, issuer.admin(0, &["token", "create"])?)?;
+    wait_for("the node joins", || count("a node has joined") == 2)?;
+    ensure!(count("denied a join request") == 1, "the token was tried again");
+    Ok(())
+}
+
+#[test]
 fn named_directory_persists_cluster() -> anyhow::Result<()> {
     supervise!();
     let parent = log_directory()?;
