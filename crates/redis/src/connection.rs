@@ -662,6 +662,18 @@ fn units_to_resume(units: &[Unit], max_reads: usize) -> usize {
     last.map_or(units.len(), |last| last + 1)
 }
 
+/// Returns `true` if planning a command has an effect that a failed `EXEC` could not undo.
+fn acts_when_planned(name: &str, words: &[Bytes]) -> bool {
+    let has_subcommand =
+        |expected: &[u8]| words.get(1).is_some_and(|word| word.eq_ignore_ascii_case(expected));
+    match name {
+        "auth" | "hello" => true,
+        "client" => has_subcommand(b"kill"),
+        "slowlog" => has_subcommand(b"reset"),
+        _ => false,
+    }
+}
+
 /// Plans a command, or queues it inside a `MULTI` block.
 async fn plan_command(
     memory: &mut RequestMemory<'_>,
@@ -672,7 +684,7 @@ async fn plan_command(
         words.iter().map(|word| word.len() + 2 * size_of::<Bytes>()).sum::<usize>() + size_of::<[Bytes; 4]>();
     let (plan, arguments) = match (spec.name(), &mut memory.session.state.multi) {
         ("exec", Some(_)) => return Box::pin(transaction::plan_exec(memory)).await,
-        (name, Some(_)) if matches!(name, "auth" | "hello") || pubsub::changes_subscriptions(name) => {
+        (name, Some(_)) if acts_when_planned(name, &words) || pubsub::changes_subscriptions(name) => {
             return Err(error("Command not allowed inside a transaction"));
         }
         (_, None) if spec.uses_scripts() => {

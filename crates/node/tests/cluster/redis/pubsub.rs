@@ -138,6 +138,12 @@ fn killed_client_receives_the_replies_of_applied_commands() -> anyhow::Result<()
     let dev = TestCluster::start(3)?;
     let mut operator = RawClient::connect(dev.redis(0))?;
     let mut subscriber = subscribe(dev.redis(0), "a")?;
+    for command in ["CLIENT KILL TYPE pubsub", "SLOWLOG RESET"] {
+        operator.expect(
+            &format!("MULTI\n{command}\nDISCARD"),
+            "+OK|-ERR Command not allowed inside a transaction|+OK|",
+        )?;
+    }
     let list = operator.query("CLIENT LIST TYPE pubsub")?;
     ensure!(list.matches("addr=").count() == 2 && list.contains(" flags=P db=0 sub=1 "), "{list}");
     operator.expect("CLIENT KILL TYPE pubsub\nCLIENT KILL 192.0.2.1:1", ":1|-ERR No such client|")?;
