@@ -2,6 +2,7 @@
 //!
 //! A URL can contain a password, so messages name a server only by its host and port.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
@@ -214,6 +215,7 @@ impl Server {
         observation
             .states()
             .find_map(|state| state.doubt(role))
+            .or_else(|| observation.unobserved_writes(role))
             .map(|doubt| format!("{}: {doubt}", self.name))
     }
 
@@ -229,7 +231,7 @@ impl Server {
             (None, Some(after)) => after.doubt(role),
             (_, None) => None,
         });
-        doubt.map(|doubt| format!("{}: {doubt}", self.name))
+        doubt.or_else(|| after.unobserved_writes(role)).map(|doubt| format!("{}: {doubt}", self.name))
     }
 
     /// Returns the number of milliseconds to add to an expiry time of `source`, so that the key expires at the same
@@ -243,6 +245,19 @@ impl Server {
 pub(crate) struct Observation(Vec<Option<State>>);
 
 impl Observation {
+    /// Returns a doubt if the writes to a cluster matter, and not all of its members have responded.
+    fn unobserved_writes(&self, role: Role) -> Option<&'static str> {
+        let members = self
+            .states()
+            .filter(|state| state.is_gramme())
+            .filter_map(|state| state.number("members"))
+            .max()?;
+        let observed: BTreeSet<_> = self.states().map(|state| state.field("run_id")).collect();
+        (role == Role::Source && (observed.len() as u64) < members).then_some(
+            "not all members were reached at a Redis port, so writes would go unnoticed; name each with --via, or accept writes with --allow-writes",
+        )
+    }
+
     pub(crate) fn states(&self) -> impl Iterator<Item = &State> {
         self.0.iter().flatten()
     }

@@ -14,8 +14,6 @@ const MAX_REPLICA_SILENCE_SECONDS: u64 = 20;
 const FLUSHES: &str = "flushall flushdb swapdb";
 /// The commands that delete keys. A replica also receives them when a key expires.
 const DELETES: &str = "del unlink";
-/// The commands that run scripts. Redis also counts the commands that a script calls, but Gramme does not.
-const SCRIPTS: &str = "eval evalsha";
 /// The other commands that change a key of a type that can be copied.
 const WRITES: &str = "append bitfield bitop copy decr decrby delex delifeq expire expireat geoadd geosearchstore getdel \
     getex getset hdel hgetdel hincrby hincrbyfloat hmset hset hsetex hsetnx incr incrby incrbyfloat move mset msetex \
@@ -138,9 +136,8 @@ impl State {
         }
         let calls_before = |name: &str| if has_restarted { 0 } else { before.calls(name) };
         let has_run = |commands: &str| commands.split(' ').any(|name| self.calls(name) != calls_before(name));
-        let has_written = has_run(WRITES)
-            || (!self.is_replica() && has_run(DELETES))
-            || (self.is_gramme() && has_run(SCRIPTS));
+        let has_written =
+            has_run(WRITES) || (!self.is_replica() && has_run(DELETES)) || has_changed("database_writes");
         // A primary also gets a new ID when its first replica connects.
         if has_changed("role") || (self.is_replica() && has_changed("master_replid")) {
             Some("it failed over or got another primary during the copy")
@@ -148,6 +145,10 @@ impl State {
             Some("a database was flushed or swapped during the copy")
         } else if has_changed("evicted_keys") {
             Some("it evicted keys during the copy; raise its maxmemory")
+        } else if role == Role::Source && has_restarted {
+            Some(
+                "a node restarted during the copy, and may have received writes; accept them with --allow-writes",
+            )
         } else if role == Role::Source && has_written {
             Some("it received writes during the copy; stop them, or accept them with --allow-writes")
         } else {
@@ -228,7 +229,7 @@ mod tests {
             ("run_id:a", "cmdstat_get:calls=1", "cmdstat_get:calls=9", "", ""),
             ("", "run_id:a", "run_id:b", "restarted", "restarted"),
             ("", "uptime_in_seconds:500", "uptime_in_seconds:50", "restarted", "restarted"),
-            ("gramme_version:1", "run_id:a cmdstat_set:calls=1", "run_id:b", "", ""),
+            ("gramme_version:1", "run_id:a cmdstat_set:calls=1", "run_id:b", "writes", ""),
             ("gramme_version:1 cmdstat_set:calls=1", "run_id:a", "run_id:b", "writes", ""),
             ("", "role:slave", "role:master", "failed over", "failed over"),
             ("", "master_replid:a", "master_replid:b", "", ""),
@@ -239,7 +240,7 @@ mod tests {
             ("", "", "cmdstat_del:calls=1", "writes", ""),
             ("master_link_status:up", "", "cmdstat_del:calls=1", "", "replica"),
             ("", "", "cmdstat_eval:calls=1", "", ""),
-            ("gramme_version:1", "", "cmdstat_eval:calls=1", "writes", ""),
+            ("gramme_version:1", "database_writes:1", "database_writes:2", "writes", ""),
         ] {
             let [before, after] = [before, after].map(|own| state(&format!("{both} {own}")));
             let requested_at = before.received_at + Duration::from_secs(60);

@@ -74,6 +74,8 @@ pub struct Shared {
     pub(super) read_pools: ReadPools,
     /// The number of HTTP and Redis requests that were not admitted.
     overloads: AtomicU64,
+    /// The number of writes to Redis databases that this node has answered, through any interface and with any outcome.
+    pub database_writes: AtomicU64,
     /// The expiry of the node's certificate as Unix time in seconds.
     pub cert_expires_at: AtomicU64,
     /// The time at which the threads that serve clients last reported that they are responsive.
@@ -152,6 +154,7 @@ impl Shared {
             pubsub: Broker::new(rand::random(), budget.pubsub),
             read_pools: ReadPools::new(budget.native_clients),
             overloads: AtomicU64::new(0),
+            database_writes: AtomicU64::new(0),
             cert_expires_at: AtomicU64::new(0),
             last_served_at: Mutex::new(std::time::Instant::now()),
             commits: Arc::default(),

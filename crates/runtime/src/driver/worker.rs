@@ -8,11 +8,12 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::pin::Pin;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use futures_util::future::OptionFuture;
-use gramme_api::{ClientRequest, Response};
+use gramme_api::{ClientRequest, Response, StrictKeys};
 use gramme_connections::PauseDetector;
 use gramme_object::MutationError;
 use gramme_quorum::PutError;
@@ -79,6 +80,7 @@ struct PendingRequest {
     /// The description of a native client's request for the slow log.
     subject: Option<Subject>,
     is_watch: bool,
+    writes_database: bool,
     started_at: Instant,
 }
 
@@ -548,14 +550,17 @@ impl ShardIoState {
         let operation = Operation::from_request(&request);
         let subject = matches!(requester, Requester::Native(_)).then(|| Subject::of(&request)).flatten();
         let is_watch = matches!(request, ClientRequest::Watch(_));
+        let writes_database = matches!(&request, ClientRequest::Put(put) if put.key.is_crdt() && StrictKeys::database(put.key.bucket()).is_some());
         if is_watch {
             self.next_watch_sweep.get_or_insert(started_at + WATCH_SWEEP_INTERVAL);
             if let Requester::Native(NativeCall { connection, id, .. }) = &requester {
                 self.native_watches.insert((connection.id(), *id), request_id);
             }
         }
-        self.pending
-            .insert(request_id, PendingRequest { requester, operation, subject, is_watch, started_at });
+        self.pending.insert(
+            request_id,
+            PendingRequest { requester, operation, subject, is_watch, writes_database, started_at },
+        );
         Input::Client { request_id, request }
     }
 
@@ -583,10 +588,13 @@ impl ShardIoState {
         request_id: ClientRequestId,
         response: Response,
     ) -> Option<(NativeCall, Response)> {
-        let PendingRequest { requester, operation, subject, is_watch, started_at } =
+        let PendingRequest { requester, operation, subject, is_watch, writes_database, started_at } =
             self.pending.remove(&request_id)?;
         if is_watch && let Requester::Native(NativeCall { connection, id, .. }) = &requester {
             self.native_watches.remove(&(connection.id(), *id));
+        }
+        if writes_database {
+            shared.database_writes.fetch_add(1, Ordering::Relaxed);
         }
         let interface = match &requester {
             Requester::Local(reply) => reply.interface,

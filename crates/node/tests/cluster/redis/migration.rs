@@ -220,8 +220,34 @@ fn import_rejects_invalid_sources() -> anyhow::Result<()> {
     server_state_decides_exit_code(&new)
 }
 
+#[test]
+fn export_detects_writes_through_other_interfaces_and_nodes() -> anyhow::Result<()> {
+    supervise!();
+    let cluster = TestCluster::builder(2).plaintext().start()?;
+    let export = |url: &str, options: &[&str], code| {
+        expect_exit(command(&cluster, &["export", "--to", url]).args(options), code)
+    };
+    let url = start_fake_redis("", "", || ())?;
+    let [first, second] = [0, 1].map(|at| format!("--via=redis://{}", cluster.redis(at)));
+    ensure!(export(&url, &[&first, &first], 4)?.contains("name each with --via"));
+    export(&url, &[&first, &second], 0)?;
+    export(&url, &[&first, "--allow-writes"], 0)?;
+
+    // The export observes its destination after its source.
+    let http = cluster.http(1);
+    let url = start_fake_redis("", "", move || {
+        drop(http.send("DELETE", "/types/redis/buckets/0/keys/k", &[], b""))
+    })?;
+    ensure!(export(&url, &[], 4)?.contains("received writes"));
+    Ok(())
+}
+
 /// Starts a server without keys, and returns its URL. Its first `INFO all` has the fields `before`, and later ones `after`.
-fn start_fake_redis(before: &'static str, after: &'static str) -> anyhow::Result<String> {
+fn start_fake_redis(
+    before: &'static str,
+    after: &'static str,
+    on_info: impl Fn() + Send + 'static,
+) -> anyhow::Result<String> {
     let listener = TcpListener::bind("127.0.0.1:0")?;
     let url = format!("redis://{}", listener.local_addr()?);
     // A migration without keys uses one connection at a time.
@@ -234,6 +260,7 @@ fn start_fake_redis(before: &'static str, after: &'static str) -> anyhow::Result
                 let reply = match words.iter().map(String::as_str).collect::<Vec<_>>()[..] {
                     ["INFO", ref sections @ ..] => {
                         let fields = if sections == ["all"] {
+                            on_info();
                             std::mem::replace(&mut next_fields, after)
                         } else {
                             before
@@ -260,7 +287,7 @@ fn server_state_decides_exit_code(empty: &TestCluster) -> anyhow::Result<()> {
     let import = ["import", "--from"];
     let export = ["export", "--to"];
     let run = |direction: [&str; 2], before, after, options: &[&str], code| {
-        let url = start_fake_redis(before, after)?;
+        let url = start_fake_redis(before, after, || ())?;
         expect_exit(command(empty, &direction).arg(url).args(options), code)
     };
     for (direction, before, after, reason) in [
