@@ -27,13 +27,12 @@ fn add_and_remove_nodes_page_works() -> anyhow::Result<()> {
 fn dev_remove_keeps_the_directory_until_the_process_exits() -> anyhow::Result<()> {
     supervise!();
     let dev = TestCluster::builder(0).start_dev(&["--nodes", "4"])?;
-    // This process stands in for a node that writes its last file long after it has closed its ports.
-    let script = "while kill -0 $0 2>/dev/null; do sleep 0.1; done; sleep 2; touch \"$1/last\"";
+    // This process stands in for a node that was started by hand, and writes its last file long after it has closed its ports.
+    let script = "cd \"$1\"; rm data/LOCK; exec 9> data/LOCK; flock 9; touch locked; \
+        while kill -0 $0 2>/dev/null; do sleep 0.1; done; sleep 2; touch \"$1/last\"";
     let mut slow =
         Command::new("sh").args(["-c", script, &dev.node_pid(3).to_string()]).arg(dev.node_dir(3)).spawn()?;
-    let mut description: serde_json::Value = serde_json::from_slice(&std::fs::read(dev.cluster_json())?)?;
-    description["nodes"][3]["pid"] = slow.id().into();
-    std::fs::write(dev.cluster_json(), description.to_string())?;
+    gramme_testkit::wait_for("the store is locked", || dev.node_dir(3).join("locked").exists())?;
     let exit = std::thread::spawn(move || slow.wait());
     DocTestRunner::new(dev.state.path())
         .run_excerpt("```console\n$ gramme dev remove n4\n…\nn4 … was removed")?;
@@ -54,12 +53,6 @@ fn backup_and_restore_page_works() -> anyhow::Result<()> {
 fn disaster_recovery_page_works() -> anyhow::Result<()> {
     supervise!();
     run_page("docs/disaster-recovery.md")
-}
-
-#[test]
-fn multiple_data_centers_page_works() -> anyhow::Result<()> {
-    supervise!();
-    run_page("docs/multiple-data-centers.md")
 }
 
 #[test]

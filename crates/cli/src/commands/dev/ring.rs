@@ -19,12 +19,13 @@ use gramme_config::joining::client::join;
 use gramme_config::joining::token::JoinToken;
 use gramme_config::ports;
 use gramme_ring::NodeId;
+use rustix::fs::FlockOperation;
 use rustix::process::{Signal, kill_process};
 
 use super::cluster::{
     COMMIT_TIMEOUT, DevCluster, NodeList, POLL_INTERVAL, START_TIMEOUT, has_exited, pid, wait_for,
 };
-use super::directory::{REQUEST_EXTENSION, node_directories};
+use super::directory::{REQUEST_EXTENSION, lock, node_directories};
 use super::topology::is_valid_zone;
 use crate::cli::DevNode;
 use crate::cluster_file::ClusterFile;
@@ -135,7 +136,10 @@ pub(crate) fn remove(DevNode { node: name, dir }: &DevNode) -> anyhow::Result<()
         );
         return Err(exit_error(REJECTED, message));
     }
-    wait_for("the node to exit", START_TIMEOUT, || has_exited(node).then_some(()))?;
+    // The recorded process ID is wrong if the node was started by hand, but any process of the node locks its store.
+    let store = Config::load(&node.dir.join("gramme.toml"), &[], |_| None)?.data_dir;
+    let try_lock = || lock(&store.join("LOCK"), FlockOperation::NonBlockingLockExclusive).ok();
+    let _lock = store.exists().then(|| wait_for("the node to exit", START_TIMEOUT, try_lock)).transpose()?;
     fs::remove_dir_all(&node.dir).with_context(|| format!("cannot remove {}", node.dir.display()))?;
     fs::write(node.dir.with_extension(REQUEST_EXTENSION), "")?;
     wait_for("`gramme dev` to detect the removal", START_TIMEOUT, || {
