@@ -374,7 +374,7 @@ pub(crate) struct PlanArgs {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum PlanCommand {
-    /// Bring the members, zones, weights and number of replicas to the state in a file
+    /// Bring the members, zones, weights, number of replicas and default quorums to the state in a file
     ///
     /// Waits until all listed nodes have joined, commits the whole difference as one plan, and prints it. Removing a
     /// member needs --remove, and lowering the number of replicas needs --lower-replicas. No node is ever force-removed.

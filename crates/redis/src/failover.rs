@@ -106,6 +106,7 @@ mod tests {
             .poll(Some(Arc::new(ClientRoutes {
                 degradation: None,
                 lossy_peers: Vec::new(),
+                remote: Vec::new(),
                 forbids_copies: false,
                 is_connected: true,
                 is_departing: false,

@@ -157,6 +157,7 @@ mod tests {
         let routes = ClientRoutes {
             degradation: None,
             lossy_peers: Vec::new(),
+            remote: Vec::new(),
             forbids_copies: false,
             is_connected: true,
             is_departing: false,

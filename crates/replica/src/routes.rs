@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use gramme_api::{BucketProperties, REDIS_DATABASES};
+use gramme_api::{BucketProperties, CoordinatorScope, REDIS_DATABASES};
 use gramme_gossip::MemberState;
 use gramme_object::REDIS_TYPE;
 use gramme_quorum::Quorum;
@@ -32,20 +32,23 @@ pub struct ClientRoutes {
     /// Whether reads may come from a provisional replica, whose values must not be copied to other keys.
     pub forbids_copies: bool,
     pub local: ClientRoute,
-    /// The other members that this node can reach, in the order of their IDs.
+    /// The other members that this node can reach and offers to clients, in the order of their IDs.
     pub others: Vec<ClientRoute>,
+    /// The reachable members of other zones, if a Redis database has `coordinator=zone`. Commands are then atomic only within
+    /// a zone, so clients are not sent there.
+    pub remote: Vec<ClientRoute>,
 }
 
 impl ClientRoutes {
     /// Returns `true` if this node is degraded, and enough members are healthy to take its clients.
     #[must_use]
     pub fn should_shed_clients(&self) -> bool {
-        let healthy = self.others.iter().filter(|other| other.is_healthy).count();
+        let healthy = self.others.iter().chain(&self.remote).filter(|other| other.is_healthy).count();
         if self.is_only_lossy_member() {
             // This node often misses the heartbeats of healthy members.
             return healthy > 0;
         }
-        self.degradation.is_some() && 2 * healthy > self.others.len() + 1
+        self.degradation.is_some() && 2 * healthy > self.others.len() + self.remote.len() + 1
     }
 
     /// Returns `true` if this node's own network explains why other members seem to fail.
@@ -100,6 +103,11 @@ impl GlobalStep<'_> {
         // Without a response from any peer, the replicas can become provisional before these routes are replaced.
         let may_be_provisional = self.has_provisional_replicas() || !cluster.clock.has_samples();
         let forbids_copies = may_be_provisional && !cx.config.allow_provisional_updates;
+        let has_sites = self.databases().any(|database| database.coordinator == CoordinatorScope::Zone);
+        let zone = |node| layout.member(node).map(|member| &member.zone);
+        let site = zone(cx.local_id()).filter(|_| has_sites);
+        let (others, remote) =
+            others.into_iter().partition(|other| site.is_none() || zone(other.node) == site);
         ClientRoutes {
             is_connected,
             is_departing: self.is_departing(),
@@ -108,7 +116,12 @@ impl GlobalStep<'_> {
             forbids_copies,
             local,
             others,
+            remote,
         }
+    }
+
+    fn databases(&self) -> impl Iterator<Item = BucketProperties> {
+        REDIS_DATABASES.iter().filter_map(|name| self.cluster.buckets.get(REDIS_TYPE, name.as_bytes()))
     }
 
     pub(crate) fn is_departing(&self) -> bool {
@@ -134,9 +147,7 @@ impl GlobalStep<'_> {
         let count = |quorum: Quorum| {
             quorum.resolve(layout.replication_factor(), Quorum::Majority).map_or(usize::MAX, usize::from)
         };
-        let mut databases =
-            REDIS_DATABASES.iter().filter_map(|name| cluster.buckets.get(REDIS_TYPE, name.as_bytes()));
-        databases.any(|BucketProperties { r, w, pr, pw, sloppy, .. }| {
+        self.databases().any(|BucketProperties { r, w, pr, pw, sloppy, .. }| {
             let required = count(r).max(count(w));
             let owners = if required == 1 { owners.last() } else { owners.first() }.copied().unwrap_or(0);
             let replicas = if sloppy { reachable } else { owners };

@@ -1,6 +1,6 @@
-//! Runs the commands of `docs/production-guide.md` on one machine.
+//! Runs the commands of `docs/production-guide.md` and `docs/multiple-data-centers.md` on one machine.
 //!
-//! The guide is written for three servers and a workstation, and each prompt names the machine that runs the
+//! A guide is written for several servers and a workstation, and each prompt names the machine that runs the
 //! command. This module translates the guide into a page for the runner in [`super::operations`]. Each server
 //! gets its own directories and free loopback ports, and the workstation uses the working directory. Package
 //! installation, firewall rules and the Prometheus configuration are not in console blocks and do not run.
@@ -24,19 +24,32 @@ const STOP_SERVICE: &str = "sudo systemctl stop gramme";
 #[test]
 fn production_guide_works() -> anyhow::Result<()> {
     supervise!();
+    run_guide(&fs::read_to_string(root().join("docs/production-guide.md"))?, &["n1", "n2", "n3"])
+}
+
+#[test]
+fn multiple_data_centers_page_works() -> anyhow::Result<()> {
+    supervise!();
+    let page = fs::read_to_string(root().join("docs/multiple-data-centers.md"))?;
+    let (guide, examples) =
+        page.split_once("## Operate during a network partition").context("the page has changed")?;
+    run_guide(guide, &["n1", "n2", "n3", "n4"])?;
+    super::operations::run_page_text(examples, Vec::new())
+}
+
+fn run_guide(guide: &str, names: &[&'static str]) -> anyhow::Result<()> {
     super::operations::require_clients()?;
-    let guide = fs::read_to_string(root().join("docs/production-guide.md"))?;
-    let mut files = code_blocks(&guide, "```toml\n");
+    let mut files = code_blocks(guide, "```toml\n");
     let config = files.next().context("the guide has no configuration file")?;
     let layout = files.next().context("the guide has no layout file")?;
     let work_dir = log_directory()?;
     let mut servers = Vec::new();
-    for name in ["n1", "n2", "n3"] {
+    for name in names {
         servers.push(Server::create(name, work_dir.path(), config)?);
     }
     fs::write(work_dir.path().join("n1/layout.toml"), layout)?;
     let mut program =
-        code_blocks(&guide, "```python\n").next().context("the guide has no program")?.to_owned();
+        code_blocks(guide, "```python\n").next().context("the guide has no program")?.to_owned();
     for Server { name, ports: [.., redis_port], .. } in &servers {
         program =
             program.replace(&format!("{name}.example.com\", 6379"), &format!("127.0.0.1\", {redis_port}"));
@@ -44,7 +57,7 @@ fn production_guide_works() -> anyhow::Result<()> {
     fs::write(work_dir.path().join("visit.py"), program)?;
     let python = python_with_redis()?;
     let mut page = vec!["```console".to_owned()];
-    for line in code_blocks(&guide, "```console\n").flat_map(str::lines) {
+    for line in code_blocks(guide, "```console\n").flat_map(str::lines) {
         page.extend(translate_line(&line.replace("python3", python), &servers)?);
     }
     run_text_in(work_dir.path(), &page.join("\n"))
@@ -73,7 +86,7 @@ fn translate_line(line: &str, servers: &[Server]) -> anyhow::Result<Vec<String>>
     }
     let commands: Vec<String> = servers
         .iter()
-        .filter(|server| prompt == "nodes" || prompt == server.name)
+        .filter(|server| prompt == "nodes" || prompt.split(',').any(|name| name == server.name))
         .map(|server| server.local_command(&command))
         .collect();
     ensure!(!commands.is_empty(), "unknown prompt in the guide: {line}");

@@ -15,16 +15,20 @@ use gramme_admin::ring_change::{Change, default_weight};
 use gramme_config::exit::{NOT_FOUND, REJECTED, USAGE, exit_error, unavailable_error};
 use serde::Deserialize;
 
+use super::defaults::Defaults;
+
 const MAX_FILE_BYTES: u64 = 1 << 20;
 const QUOTE_HINT: &str = r#" (put a name with dots in quotes: "n1.example.com" = {})"#;
 
-/// The desired members and replication factor.
+/// The desired members, replication factor and default quorums.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct LayoutFile {
     replicas: u8,
     /// The members by name or ID. TOML rejects a repeated key.
     members: BTreeMap<String, Placement>,
+    #[serde(default)]
+    pub(super) defaults: Defaults,
 }
 
 #[derive(Debug, Deserialize)]
@@ -64,7 +68,9 @@ impl LayoutFile {
             (1..=owners).contains(&usize::from(file.replicas)),
             "replicas must be from 1 to the number of members with a weight above 0, which is {owners}"
         );
-        Ok(file)
+        let defaults =
+            file.defaults.validated(file.replicas).map_err(|error| anyhow!("defaults: {error}"))?;
+        Ok(Self { defaults, ..file })
     }
 
     /// Returns `true` if the file has an entry with exactly this name or ID.
@@ -299,6 +305,10 @@ mod tests {
             (format!("{CURRENT}a = {{}}"), "by name and by ID"),
             (CURRENT.replace("= 1", "= 0"), "replicas must be"),
             (CURRENT.replace("= 1", "= 3"), "replicas must be"),
+            (format!("{CURRENT}[defaults]\nw = 2"), "w: "),
+            (format!("{CURRENT}[defaults]\nr = -1"), "line 6: expected a number"),
+            (format!("{CURRENT}[defaults]\ncoordinator = 'site'"), "expected cluster, zone or any"),
+            (format!("{CURRENT}[defaults]\nttl = 1"), "with `gramme props`"),
         ] {
             let error = difference(&text, NAMES).expect_err("the file is invalid").to_string();
             assert!(error.contains(expected), "{text}: {error}");

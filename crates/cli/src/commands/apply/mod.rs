@@ -7,6 +7,7 @@
 //! A file can be truncated, outdated or meant for another cluster, and the layout can change while the command waits.
 //! Each attempt therefore checks that the command line names every change that shrinks the cluster.
 
+mod defaults;
 mod file;
 
 use std::collections::BTreeSet;
@@ -46,9 +47,51 @@ pub(super) fn run(args: &ApplyArgs, client: &HttpClient, names: &mut NodeNames) 
         return Err(exit_error(USAGE, message));
     }
     let started_at = Instant::now();
+    let (defaults, outcome) = retry(args, started_at, names, |names| {
+        Ok((file.defaults.difference(client)?, attempt(args, &file, client, names)?))
+    })?;
+    if defaults.is_empty() {
+        return Ok(outcome);
+    }
+    if !args.dry_run && !matches!(outcome, Outcome::Unconfirmed { .. }) {
+        let unfinished = |reason: &str| {
+            format!(
+                "the layout matches the file, but not all nodes may have its defaults; repeat this command: {reason}"
+            )
+        };
+        for change in &defaults {
+            retry(args, started_at, names, |_| change.apply(client))
+                .map_err(|error| map_message(error, unfinished))?;
+        }
+    }
+    let with_defaults = |view: Vec<u8>| -> anyhow::Result<Vec<u8>> {
+        let mut plan: PlanResponse = parse_json(&view)?;
+        plan.changes.extend(defaults.iter().map(ToString::to_string));
+        Ok(serde_json::to_vec(&plan)?)
+    };
+    Ok(match outcome {
+        Outcome::Unconfirmed { view, options } => {
+            Outcome::Unconfirmed { view: with_defaults(view)?, options }
+        }
+        Outcome::Unchanged(view) | Outcome::Previewed(view) | Outcome::Committed(view) => {
+            match args.dry_run {
+                true => Outcome::Previewed(with_defaults(view)?),
+                false => Outcome::Committed(with_defaults(view)?),
+            }
+        }
+    })
+}
+
+/// Repeats `attempt` while the cluster is unavailable, until the command's timeout.
+fn retry<T>(
+    args: &ApplyArgs,
+    started_at: Instant,
+    names: &mut NodeNames,
+    attempt: impl Fn(&mut NodeNames) -> anyhow::Result<T>,
+) -> anyhow::Result<T> {
     let mut reported = BTreeSet::new();
     loop {
-        let error = match attempt(args, &file, client, names) {
+        let error = match attempt(names) {
             Err(error) if is_unavailable(&error) => error,
             result => return result,
         };
