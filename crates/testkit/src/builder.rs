@@ -32,6 +32,7 @@ pub struct Builder {
     /// Additional environment variables of each node and command.
     pub(crate) environment: BTreeMap<String, String>,
     zones: Vec<String>,
+    layout: Option<String>,
     quic_ports: Vec<u16>,
     access: Access,
     network: Network,
@@ -59,6 +60,7 @@ impl Builder {
             settings: String::new(),
             environment: BTreeMap::new(),
             zones: Vec::new(),
+            layout: None,
             quic_ports: Vec::new(),
             access: Access::TlsAndUsers,
             network: Network::Direct,
@@ -96,6 +98,11 @@ impl Builder {
         Self { zones: zones.iter().map(|zone| (*zone).to_owned()).collect(), ..self }
     }
 
+    /// Assigns the partitions with `gramme plan apply` and a file of this content.
+    pub fn layout(self, layout: String) -> Self {
+        Self { layout: Some(layout), ..self }
+    }
+
     /// Uses these QUIC ports instead of reserved ones.
     pub fn quic_ports(self, ports: &[u16]) -> Self {
         Self { quic_ports: ports.to_vec(), ..self }
@@ -126,8 +133,13 @@ impl Builder {
         cluster.wait_until_ready()?;
         if self.nodes > 1 {
             let mut plan = cluster.join_from(1)?;
-            plan.push(Change::SetReplicas { n: self.nodes.min(3) as u8 });
-            cluster.http(0).change_layout(&plan)?;
+            if let Some(layout) = &self.layout {
+                fs::write(cluster.layout_file(), layout)?;
+                cluster.admin(0, &["plan", "apply", &text(&cluster.layout_file())])?;
+            } else {
+                plan.push(Change::SetReplicas { n: self.nodes.min(3) as u8 });
+                cluster.http(0).change_layout(&plan)?;
+            }
             cluster.wait_until_stable()?;
         }
         if self.access == Access::TlsAndUsers {
@@ -236,6 +248,24 @@ impl TestCluster {
         node.set_credentials(self.redis(0).ca.clone(), self.redis(0).secret.as_deref());
         self.nodes.push(node);
         Ok(self.join_from(at)?.remove(0))
+    }
+
+    /// Returns the path of the file of [`Builder::layout`].
+    pub fn layout_file(&self) -> PathBuf {
+        self.directory.join("layout.toml")
+    }
+
+    /// Replaces the stopped nodes from index `first` on with empty ones that have the same settings, and joins and starts them.
+    pub fn rejoin_from(&mut self, first: usize) -> anyhow::Result<()> {
+        for at in first..self.nodes() {
+            let settings = fs::read(self.config(at))?;
+            let log = fs::read(self.log(at))?;
+            fs::remove_dir_all(self.node_dir(at))?;
+            fs::create_dir(self.node_dir(at))?;
+            fs::write(self.config(at), settings)?;
+            fs::write(self.log(at), log)?;
+        }
+        self.join_from(first).map(drop)
     }
 
     /// Joins and starts the nodes from index `first` on, and returns the changes that assign partitions to them.

@@ -1,6 +1,6 @@
 //! A UDP proxy that injects network faults between the nodes of a test cluster.
 //!
-//! It can drop or delay datagrams, or block one direction, and does not need root privileges.
+//! It can drop or delay datagrams, block one direction or act as a link between sites, and does not need root privileges.
 //!
 //! The ring contains the proxy's addresses, while the nodes listen on other ports, so all connections between
 //! nodes go through the proxy. The proxy identifies the sender by its source port. It forwards datagrams from
@@ -9,6 +9,7 @@
 
 use std::collections::{BTreeMap, BinaryHeap};
 use std::net::{SocketAddr, UdpSocket};
+use std::ops::Range;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
@@ -30,7 +31,68 @@ pub struct PathFaults {
 }
 
 /// The network faults for every ordered pair of nodes, indexed by sender and then by receiver.
-type FaultMatrix = Mutex<Vec<Vec<PathFaults>>>;
+type FaultMatrix = Mutex<Vec<Vec<Path>>>;
+
+#[derive(Clone, Default)]
+struct Path {
+    faults: PathFaults,
+    link: Option<Link>,
+}
+
+/// The properties of a [`Link`].
+#[derive(Clone, Copy, Debug)]
+pub struct LinkConditions {
+    pub latency: Duration,
+    /// The percentage of datagrams to drop.
+    pub loss: u32,
+    pub bytes_per_second: Option<u64>,
+}
+
+/// One direction of a link between sites, whose bandwidth and queue all their nodes share.
+#[derive(Clone)]
+pub struct Link(Arc<Mutex<LinkState>>);
+
+struct LinkState {
+    conditions: LinkConditions,
+    /// The time at which the queued datagrams will have been sent.
+    idle_at: Instant,
+    carried_bytes: u64,
+}
+
+impl Link {
+    const MTU_BYTES: u64 = 1_500;
+    /// The size of the IP and UDP headers.
+    const HEADER_BYTES: u64 = 28;
+    const MAX_QUEUE_TIME: Duration = Duration::from_millis(500);
+
+    /// Changes the conditions for later datagrams.
+    pub fn set(&self, conditions: LinkConditions) {
+        self.0.lock().conditions = conditions;
+    }
+
+    /// Returns the total size of the packets that were not dropped, including their headers.
+    pub fn carried_bytes(&self) -> u64 {
+        self.0.lock().carried_bytes
+    }
+
+    /// Queues a datagram, and returns the time of its arrival, or `None` if it is dropped.
+    fn transmit(&self, payload_bytes: usize, now: Instant) -> Option<Instant> {
+        let mut state = self.0.lock();
+        let LinkConditions { latency, loss, bytes_per_second } = state.conditions;
+        let bytes = payload_bytes as u64 + Self::HEADER_BYTES;
+        if bytes > Self::MTU_BYTES
+            || state.idle_at > now + Self::MAX_QUEUE_TIME
+            || rand::random_range(0..100) < loss
+        {
+            return None;
+        }
+        // Distinct times keep the datagrams in order.
+        let nanos = bytes_per_second.map_or(1, |rate| bytes * 1_000_000_000 / rate.max(1));
+        state.idle_at = state.idle_at.max(now) + Duration::from_nanos(nanos);
+        state.carried_bytes += bytes;
+        Some(state.idle_at + latency)
+    }
+}
 
 /// A running proxy, which stops on drop.
 pub struct Proxy {
@@ -52,7 +114,7 @@ impl Proxy {
     pub(crate) fn start(nodes: &[(SocketAddr, SocketAddr)]) -> anyhow::Result<Self> {
         // The last index stands for all senders that are not nodes.
         let others = nodes.len();
-        let faults = Arc::new(Mutex::new(vec![vec![PathFaults::default(); others + 1]; others + 1]));
+        let faults = Arc::new(Mutex::new(vec![vec![Path::default(); others + 1]; others + 1]));
         let stop = Arc::new(AtomicBool::new(false));
         let sent_bytes = Arc::new(AtomicU64::new(0));
         let (late, waiting) = mpsc::channel();
@@ -104,14 +166,24 @@ impl Proxy {
 
     /// Sets the faults for traffic from node `from` to node `to`.
     pub fn set(&self, from: usize, to: usize, path: PathFaults) {
-        self.faults.lock()[from][to] = path;
+        self.faults.lock()[from][to].faults = path;
+    }
+
+    /// Routes the traffic from the nodes `from` to the nodes `to` over a new link.
+    pub fn add_link(&self, from: Range<usize>, to: Range<usize>, conditions: LinkConditions) -> Link {
+        let link =
+            Link(Arc::new(Mutex::new(LinkState { conditions, idle_at: Instant::now(), carried_bytes: 0 })));
+        for path in self.faults.lock()[from].iter_mut().flat_map(|paths| &mut paths[to.clone()]) {
+            path.link = Some(link.clone());
+        }
+        link
     }
 
     /// Removes all faults.
     pub fn heal(&self) {
         let mut faults = self.faults.lock();
         for path in faults.iter_mut().flatten() {
-            *path = PathFaults::default();
+            path.faults = PathFaults::default();
         }
     }
 }
@@ -134,17 +206,19 @@ struct Forwarder {
 impl Forwarder {
     fn forward(&self, socket: &Arc<UdpSocket>, to: SocketAddr, bytes: &[u8]) {
         self.sent_bytes.fetch_add(bytes.len() as u64, Ordering::Relaxed);
-        let path = self.faults.lock()[self.from][self.to];
+        let Path { faults: path, link } = self.faults.lock()[self.from][self.to].clone();
         let mut rng = rand::rng();
         if path.is_blocked || rng.random_range(0..100) < path.loss {
             return;
         }
-        if path.delay == 0 {
+        if path.delay == 0 && link.is_none() {
             // A datagram that cannot be sent counts as lost.
             let _ = socket.send_to(bytes, to);
             return;
         }
-        let due = Instant::now() + Duration::from_millis(rng.random_range(0..=path.delay));
+        let now = Instant::now();
+        let Some(arrives_at) = link.map_or(Some(now), |link| link.transmit(bytes.len(), now)) else { return };
+        let due = arrives_at + Duration::from_millis(rng.random_range(0..=path.delay));
         let late = DelayedDatagram { due, socket: Arc::clone(socket), to, bytes: bytes.to_vec() };
         // The delivery thread exits only after the last sender is dropped.
         let _ = self.delayed.send(late);
@@ -154,6 +228,8 @@ impl Forwarder {
 fn bind(address: SocketAddr) -> std::io::Result<Arc<UdpSocket>> {
     let socket = UdpSocket::bind(address)?;
     socket.set_read_timeout(Some(POLL_INTERVAL))?;
+    // The default buffer drops bursts that a node would receive. A system that refuses this size only drops more.
+    let _ = socket2::SockRef::from(&socket).set_recv_buffer_size(4 << 20);
     Ok(Arc::new(socket))
 }
 

@@ -2,11 +2,13 @@
 //!
 //! Most keys have one writer, which therefore knows the only valid replies: the last acknowledged value, and the value of any
 //! write whose outcome is unknown. Counters and locks are shared, so that clients contend for them.
+//!
+//! With two sites, each client belongs to one, and its replies must include only the writes of that site.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
-use std::sync::atomic::{AtomicI64, Ordering};
-use std::time::{Duration, SystemTime};
+use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
+use std::time::{Duration, Instant, SystemTime};
 
 use gramme_testkit::http::{HttpResponse, JSON};
 use gramme_testkit::redis::Frame;
@@ -18,6 +20,7 @@ use rand::{SeedableRng, random_bool, random_range};
 use serde::Deserialize;
 
 use super::connections::{Connections, Deployment, Failure, require, retry};
+use super::sites::ROUND_TRIP;
 
 /// The size of the random part of a profile. Profiles make up most of the data.
 pub(super) const PROFILE_BYTES: usize = 4_000;
@@ -38,33 +41,38 @@ const LEASE: Duration = Duration::from_secs(10);
 const DAY: Duration = Duration::from_secs(86_400);
 /// The precision of expiry times, generously.
 const EXPIRY_SLACK: Duration = Duration::from_millis(100);
+/// The time for which a client remembers its writes, in case its site is destroyed.
+pub(super) const JOURNAL_TIME: Duration = Duration::from_secs(60);
 const RATE_WINDOW_SECONDS: u64 = 10;
 const RATE_LIMITER: &str = "local count = redis.call('INCR', KEYS[1]) \
     if count == 1 then redis.call('EXPIRE', KEYS[1], 60) end return count";
 
 type Operation = fn(&mut Client<'_>) -> Result<(), Failure>;
 
-/// The operations, and their shares of the load in percent.
-const MIX: [(Operation, u32); 14] = [
-    (|client| client.use_session(), 25),
-    (|client| client.read(Table::Profiles, client.pick(Table::Profiles)).map(drop), 15),
-    (|client| client.write(Table::Profiles, client.pick(Table::Profiles)), 8),
-    (|client| client.increment(), 12),
-    (|client| client.limit_rate(), 10),
-    (|client| client.use_lock(), 6),
-    (|client| client.update(Table::Hash), 2),
-    (|client| client.update(Table::SortedSet), 2),
-    (|client| client.read(Table::Orders, client.pick(Table::Orders)).map(drop), 3),
-    (|client| client.write(Table::Orders, client.pick(Table::Orders)), 4),
-    (|client| client.query_orders(), 2),
-    (|client| client.append_message(), 3),
-    (|client| client.read_messages(random_bool(0.5), 20), 3),
-    (|client| client.publish(), 5),
+const LOCK: &str = "lock";
+/// The operations with their names, and their shares of the load in percent.
+const MIX: [(&str, Operation, u32); 14] = [
+    ("session", |client| client.use_session(), 25),
+    ("profile read", |client| client.read(Table::Profiles, client.pick(Table::Profiles)).map(drop), 15),
+    ("profile write", |client| client.write(Table::Profiles, client.pick(Table::Profiles)), 8),
+    ("counter", |client| client.increment(), 12),
+    ("rate limit", |client| client.limit_rate(), 10),
+    (LOCK, |client| client.use_lock(), 6),
+    ("hash", |client| client.update(Table::Hash), 2),
+    ("sorted set", |client| client.update(Table::SortedSet), 2),
+    ("order read", |client| client.read(Table::Orders, client.pick(Table::Orders)).map(drop), 3),
+    ("order write", |client| client.write(Table::Orders, client.pick(Table::Orders)), 4),
+    ("index query", |client| client.query_orders(), 2),
+    ("chat write", |client| client.append_message(), 3),
+    ("range query", |client| client.read_messages(random_bool(0.5), 20), 3),
+    ("publish", |client| client.publish(), 5),
 ];
 
 /// The state that all clients share.
 pub(super) struct Application {
-    pub(super) deployment: Deployment,
+    pub(super) sites: Vec<Site>,
+    /// The service times of each operation in [`MIX`].
+    waits: Mutex<BTreeMap<&'static str, Waits>>,
     /// The number of profiles of each client.
     pub(super) profiles: usize,
     counters: [Counter; COUNTERS],
@@ -72,10 +80,26 @@ pub(super) struct Application {
     locks: [Mutex<Option<Lease>>; LOCKS],
 }
 
+pub(super) struct Site {
+    pub(super) deployment: Deployment,
+    /// Whether the site's nodes and clients are running.
+    pub(super) is_running: AtomicBool,
+}
+
+#[derive(Default)]
+struct Waits {
+    operations: u64,
+    /// The number of operations that took as long as a round trip between the sites.
+    slow: u64,
+}
+
 /// The bounds of a counter's value.
 #[derive(Default)]
 struct Counter {
-    acknowledged: AtomicI64,
+    /// The number of increments that each site has acknowledged.
+    acknowledged: [AtomicI64; 2],
+    /// The results of each site's increments, which must differ if there are two sites.
+    replies: [Mutex<BTreeSet<i64>>; 2],
     /// The number of increments that were sent and not rejected.
     possible: AtomicI64,
 }
@@ -89,10 +113,61 @@ struct Lease {
 }
 
 impl Application {
-    pub(super) fn new(profiles: usize) -> Self {
+    pub(super) fn new(profiles: usize, sites: u8) -> Self {
         let counters = std::array::from_fn(|_| Counter::default());
         let locks = std::array::from_fn(|_| Mutex::default());
-        Self { deployment: Deployment::default(), profiles, counters, locks }
+        let sites = (0..sites)
+            .map(|_| Site { deployment: Deployment::default(), is_running: AtomicBool::new(true) })
+            .collect();
+        Self { sites, waits: Mutex::default(), profiles, counters, locks }
+    }
+
+    pub(super) const fn has_two_sites(&self) -> bool {
+        self.sites.len() == 2
+    }
+
+    /// Returns the index of the site of a client, subscriber or watcher.
+    pub(super) const fn site_of(&self, number: usize) -> usize {
+        number % self.sites.len()
+    }
+
+    fn connect(&self, number: usize) -> Connections<'_> {
+        Connections::new(&self.sites[self.site_of(number)].deployment)
+    }
+
+    pub(super) fn written_bytes(&self) -> u64 {
+        self.sites.iter().map(|site| site.deployment.written_bytes.load(Ordering::Relaxed)).sum()
+    }
+
+    /// Checks that no kind of operation has waited for the other site since the last call. A busy machine also delays a few.
+    pub(super) fn check_waits(&self) -> anyhow::Result<()> {
+        let waits = std::mem::take(&mut *self.waits.lock());
+        let waited = waits.iter().filter(|(_, waits)| waits.slow > waits.operations / 20);
+        let waited: Vec<_> = waited
+            .map(|(name, Waits { operations, slow })| format!("{name} ({slow} of {operations})"))
+            .collect();
+        anyhow::ensure!(waited.is_empty(), "operations took as long as a round trip: {}", waited.join(", "));
+        Ok(())
+    }
+
+    /// Returns all counters, which must include the acknowledged increments of all sites.
+    pub(super) fn read_counters(&self, connections: &mut Connections<'_>) -> Result<Vec<i64>, Failure> {
+        let mut values = Vec::new();
+        for (number, counter) in self.counters.iter().enumerate() {
+            let reply = retry(|| connections.redis(&["GET", &format!("counter:{number}")]))?;
+            let value = String::from_utf8_lossy(&reply.strings().concat()).parse().unwrap_or(0);
+            let acknowledged = counter.acknowledged.iter().map(|count| count.load(Ordering::SeqCst)).sum();
+            self.check_counter(number, acknowledged, Some(value))?;
+            values.push(value);
+        }
+        Ok(values)
+    }
+
+    /// Lets a site repeat the results of increments, because it has lost some.
+    pub(super) fn forget_replies(&self, site: usize) {
+        for counter in &self.counters {
+            counter.replies[site].lock().clear();
+        }
     }
 
     /// Checks a value of a counter, which was requested after `before` increments had been acknowledged.
@@ -167,6 +242,14 @@ pub(super) struct Item {
     key: String,
 }
 
+/// An acknowledged write, which is lost if its site is destroyed soon afterward.
+enum Written {
+    Entry { table: Table, entry: usize, previous: u32 },
+    Session { slot: usize },
+    Message(u64),
+    Increment { counter: usize },
+}
+
 /// One instance of the application.
 pub(super) struct Client<'a> {
     application: &'a Application,
@@ -181,6 +264,7 @@ pub(super) struct Client<'a> {
     script: String,
     lease: Option<Lease>,
     publisher: Publisher,
+    journal: VecDeque<(Instant, Written)>,
 }
 
 impl<'a> Client<'a> {
@@ -188,7 +272,7 @@ impl<'a> Client<'a> {
         let versions = |count| Versions { acknowledged: vec![0; count], unknown: BTreeMap::new() };
         Self {
             application,
-            connections: Connections::new(&application.deployment),
+            connections: application.connect(id),
             id,
             tables: [application.profiles, COLLECTION_MEMBERS, COLLECTION_MEMBERS, ORDERS].map(versions),
             last_version: 0,
@@ -198,6 +282,7 @@ impl<'a> Client<'a> {
             script: String::new(),
             lease: None,
             publisher: Publisher::default(),
+            journal: VecDeque::new(),
         }
     }
 
@@ -232,29 +317,65 @@ impl<'a> Client<'a> {
             .try_for_each(|entry| retry(|| self.write(Table::Profiles, entry)))
     }
 
-    /// Runs a random operation.
+    /// Runs a random operation. With two sites, locks are left to [`Self::step_locks`].
     pub(super) fn step(&mut self) -> Result<(), Failure> {
         self.connections.follow_deployment();
-        let (operation, _) =
-            MIX.choose_weighted(&mut rand::rng(), |(_, share)| *share).expect("the shares are valid");
-        operation(self)
+        let has_two_sites = self.application.has_two_sites();
+        let (name, operation, _) = MIX
+            .choose_weighted(
+                &mut rand::rng(),
+                |(name, _, share)| if has_two_sites && *name == LOCK { 0 } else { *share },
+            )
+            .expect("the shares are valid");
+        let started_at = Instant::now();
+        let result = operation(self);
+        let mut all = self.application.waits.lock();
+        let waits = all.entry(name).or_default();
+        waits.operations += 1;
+        waits.slow += u64::from(started_at.elapsed() >= ROUND_TRIP);
+        result
     }
 
-    /// Reads everything that the client has written.
+    pub(super) fn step_locks(&mut self) -> Result<(), Failure> {
+        self.connections.follow_deployment();
+        // Subscribers would time out while the other clients are paused.
+        self.publish()?;
+        self.use_lock()
+    }
+
+    fn remember(&mut self, written: Written) {
+        while self.journal.pop_front_if(|(at, _)| at.elapsed() > JOURNAL_TIME).is_some() {}
+        self.journal.push_back((Instant::now(), written));
+    }
+
+    /// Treats the outcome of the writes since `time` as unknown, if the client belongs to `site`.
+    pub(super) fn lose_writes(&mut self, site: usize, time: Instant) {
+        if self.application.site_of(self.id) != site {
+            return;
+        }
+        self.rate_window.acknowledged = 0;
+        for (_, written) in self.journal.drain(..).filter(|(at, _)| *at >= time) {
+            match written {
+                Written::Entry { table, entry, previous } => {
+                    self.tables[table as usize].unknown.entry(entry).or_default().push(previous);
+                }
+                Written::Session { slot } => self.sessions[slot] = None,
+                Written::Message(message) => drop(self.chat.unknown.insert(message)),
+                Written::Increment { counter } => {
+                    self.application.counters[counter].acknowledged[site].fetch_sub(1, Ordering::SeqCst);
+                }
+            }
+        }
+    }
+
+    /// Reads everything that the client has written, at the other site if there is one.
     pub(super) fn verify(&mut self) -> Result<(), Failure> {
+        self.connections = self.application.connect(self.id + 1);
         for table in TABLES {
             (0..self.len(table)).try_for_each(|entry| retry(|| self.read(table, entry)).map(drop))?;
         }
         (0..SESSIONS).try_for_each(|slot| retry(|| self.read_session(slot)))?;
-        for (number, counter) in self.application.counters.iter().enumerate() {
-            let reply = retry(|| self.connections.redis(&["GET", &format!("counter:{number}")]))?;
-            let value = String::from_utf8_lossy(&reply.strings().concat()).parse().unwrap_or(0);
-            self.application.check_counter(
-                number,
-                counter.acknowledged.load(Ordering::SeqCst),
-                Some(value),
-            )?;
-        }
+        self.application.read_counters(&mut self.connections)?;
         retry(|| self.read_messages(false, 1_000))?;
         self.verify_locks()
     }
@@ -371,7 +492,10 @@ impl<'a> Client<'a> {
         };
         let versions = &mut self.tables[table as usize];
         match &result {
-            Ok(()) => versions.acknowledged[entry] = version,
+            Ok(()) => {
+                let previous = std::mem::replace(&mut versions.acknowledged[entry], version);
+                self.remember(Written::Entry { table, entry, previous });
+            }
             Err(failure) if failure.may_be_stored() => {
                 versions.unknown.entry(entry).or_default().push(version);
             }
@@ -410,6 +534,7 @@ impl<'a> Client<'a> {
         match (random_range(0..20), self.sessions[slot].take()) {
             (0, Some(Session { key, .. })) => {
                 self.connections.redis(&["DEL", &key])?;
+                self.remember(Written::Session { slot });
                 self.sessions[slot] =
                     Some(Session { key, end: SystemTime::UNIX_EPOCH..SystemTime::UNIX_EPOCH });
             }
@@ -428,6 +553,7 @@ impl<'a> Client<'a> {
                     "EX",
                     &lifetime.as_secs().to_string(),
                 ])?;
+                self.remember(Written::Session { slot });
                 let end = sent_at + lifetime - EXPIRY_SLACK..SystemTime::now() + lifetime + EXPIRY_SLACK;
                 self.sessions[slot] = Some(Session { key, end });
             }
@@ -455,13 +581,22 @@ impl<'a> Client<'a> {
     fn increment(&mut self) -> Result<(), Failure> {
         let number = random_range(0..COUNTERS);
         let counter = &self.application.counters[number];
-        let before = counter.acknowledged.load(Ordering::SeqCst);
+        let site = self.application.site_of(self.id);
+        let before = counter.acknowledged[site].load(Ordering::SeqCst);
         counter.possible.fetch_add(1, Ordering::SeqCst);
         let reply =
             self.connections.redis(&["INCR", &format!("counter:{number}")]).inspect_err(|failure| {
                 counter.possible.fetch_sub(i64::from(!failure.may_be_stored()), Ordering::SeqCst);
             })?;
-        counter.acknowledged.fetch_add(1, Ordering::SeqCst);
+        counter.acknowledged[site].fetch_add(1, Ordering::SeqCst);
+        self.remember(Written::Increment { counter: number });
+        // With one site, the events include failovers, which are not atomic.
+        if let Some(value) = reply.integer().filter(|_| self.application.has_two_sites()) {
+            require!(
+                counter.replies[site].lock().insert(value),
+                "counter {number} has reached {value} twice at site {site}"
+            );
+        }
         self.application.check_counter(number, before + 1, reply.integer())
     }
 
@@ -531,6 +666,7 @@ impl<'a> Client<'a> {
     fn change_message(&mut self, method: &str, message: u64) -> Result<(), Failure> {
         let path = format!("/types/grouped/buckets/chats/keys/{}%2F{message:010}", self.id);
         let result = self.connections.http(method, &path, JSON, r#"{"text":"hello"}"#);
+        self.remember(Written::Message(message));
         self.chat.unknown.extend(result.is_err().then_some(message));
         result.map(drop)
     }
@@ -584,12 +720,8 @@ pub(super) struct Subscriber<'a> {
 }
 
 impl<'a> Subscriber<'a> {
-    pub(super) fn new(application: &'a Application) -> Self {
-        Self {
-            connections: Connections::new(&application.deployment),
-            connection: 0,
-            streams: BTreeMap::new(),
-        }
+    pub(super) fn new(application: &'a Application, number: usize) -> Self {
+        Self { connections: application.connect(number), connection: 0, streams: BTreeMap::new() }
     }
 
     /// Waits for the next message.
@@ -631,13 +763,17 @@ struct Watched {
 
 impl<'a> Watcher<'a> {
     pub(super) fn new(application: &'a Application, counter: usize) -> Self {
-        Self { application, connections: Connections::new(&application.deployment), counter, last: None }
+        Self { application, connections: application.connect(counter), counter, last: None }
     }
 
     /// Waits for the next change, for at most half a second.
     pub(super) fn step(&mut self) -> Result<(), Failure> {
-        self.connections.follow_deployment();
-        let before = self.application.counters[self.counter].acknowledged.load(Ordering::SeqCst);
+        // With two sites, a deployment follows the loss of the site, and possibly of the last value.
+        if self.connections.follow_deployment() && self.application.has_two_sites() {
+            self.last = None;
+        }
+        let site = self.application.site_of(self.counter);
+        let before = self.application.counters[self.counter].acknowledged[site].load(Ordering::SeqCst);
         let path = format!("/types/redis/buckets/0/keys/counter:{}?wait=500", self.counter);
         let headers = self
             .last

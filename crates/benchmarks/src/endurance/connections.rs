@@ -1,7 +1,9 @@
 //! An application's connections, which fail over as `docs/redis-failover.md` describes, and the ways in which requests fail.
 
 use std::io::ErrorKind;
+use std::ops::Range;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use gramme_testkit::http::{Headers, HttpClient, HttpResponse};
@@ -29,6 +31,9 @@ pub(super) enum Failure {
     /// The node reported an unknown outcome, or did not respond in time.
     #[error("unknown outcome: {0}")]
     Unknown(String),
+    /// A request has failed that needs the other site, or whose own site was killed.
+    #[error("needs a lost site: {0}")]
+    Remote(Box<Failure>),
     /// The reply contradicts what was acknowledged, or is invalid.
     #[error("WRONG: {0}")]
     Wrong(String),
@@ -37,6 +42,11 @@ pub(super) enum Failure {
 impl Failure {
     pub(super) const fn may_be_stored(&self) -> bool {
         !matches!(self, Self::Rejected(_))
+    }
+
+    /// Attributes a failure to a site that is unreachable or down. That does not excuse a wrong reply.
+    pub(super) fn remote(self) -> Self {
+        if matches!(self, Self::Wrong(_) | Self::Remote(_)) { self } else { Self::Remote(Box::new(self)) }
     }
 
     /// Classifies an error of a connection.
@@ -80,19 +90,23 @@ struct NodePorts {
 
 /// The application's configuration. When it changes, every client reconnects, as after a deployment.
 #[derive(Default)]
-pub(super) struct Deployment(RwLock<Arc<[NodePorts]>>);
+pub(super) struct Deployment {
+    nodes: RwLock<Arc<[NodePorts]>>,
+    /// The total size of the keys and values that the clients have written or published.
+    pub(super) written_bytes: AtomicU64,
+}
 
 impl Deployment {
-    pub(super) fn update(&self, cluster: &TestCluster, secret: &str) {
+    pub(super) fn update(&self, cluster: &TestCluster, nodes: Range<usize>, secret: &str) {
         let ports = |at| NodePorts {
             redis: cluster.redis(at).with_secret(Some(secret)).with_timeout(REDIS_TIMEOUT),
             http: cluster.http(at).endpoint().with_secret(Some(secret)).with_timeout(HTTP_TIMEOUT),
         };
-        *self.0.write() = (0..cluster.nodes()).map(ports).collect();
+        *self.nodes.write() = nodes.map(ports).collect();
     }
 
     fn nodes(&self) -> Arc<[NodePorts]> {
-        Arc::clone(&self.0.read())
+        Arc::clone(&self.nodes.read())
     }
 }
 
@@ -131,11 +145,13 @@ impl<'a> Connections<'a> {
         Self { deployment, nodes, sentinels, redis: None, redis_count: 0, http: None, http_node }
     }
 
-    /// Closes the connections if the deployment has changed. Call this between operations.
-    pub(super) fn follow_deployment(&mut self) {
-        if !Arc::ptr_eq(&self.deployment.nodes(), &self.nodes) {
+    /// Closes the connections and returns `true` if the deployment has changed. Call this between operations.
+    pub(super) fn follow_deployment(&mut self) -> bool {
+        let has_changed = !Arc::ptr_eq(&self.deployment.nodes(), &self.nodes);
+        if has_changed {
             *self = Self { redis_count: self.redis_count, ..Self::new(self.deployment) };
         }
+        has_changed
     }
 
     /// Connects to the master that the first responding node names. Like redis-py, asks that node first from then on.
@@ -184,10 +200,17 @@ impl<'a> Connections<'a> {
         self.redis.take().map_or_else(|| self.connect_to_master(), Ok)
     }
 
+    fn count_written(&self, bytes: usize) {
+        self.deployment.written_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
+    }
+
     /// Sends a Redis command. Returns an error reply only if it is `NOSCRIPT`.
     pub(super) fn redis(&mut self, words: &[&str]) -> Result<Frame, Failure> {
         let command: Vec<Vec<u8>> = words.iter().map(|word| Vec::from(*word)).collect();
         let reply = self.with_redis(|client| client.call(&command))?;
+        if !["GET", "HGET", "ZSCORE", "SUBSCRIBE"].contains(&words[0]) {
+            self.count_written(words[1..].iter().map(|word| word.len()).sum());
+        }
         let Frame::Scalar(b'-', error) = &reply else { return Ok(reply) };
         let message = format!("{} {:.40}: {reply}", words[0], words[1]);
         match error.split(|byte| *byte == b' ').next() {
@@ -207,6 +230,9 @@ impl<'a> Connections<'a> {
         headers: Headers<'_>,
         body: &str,
     ) -> Result<HttpResponse, Failure> {
+        if method != "GET" {
+            self.count_written(path.len() + body.len());
+        }
         let endpoint = &self.nodes[self.http_node % self.nodes.len()].http;
         let client = self.http.get_or_insert_with(|| HttpClient::new(endpoint).with_keep_alive());
         let failure = match client.send(method, path, headers, body.as_bytes()) {

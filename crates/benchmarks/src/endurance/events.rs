@@ -156,7 +156,7 @@ impl Operator<'_> {
     }
 
     /// Runs a `gramme` command that waits for the cluster, and ends it after [`STEP_TIMEOUT`].
-    fn wait_with(&self, command: &str) -> anyhow::Result<()> {
+    pub(super) fn wait_with(&self, command: &str) -> anyhow::Result<()> {
         let log = self.directory.join("command.log");
         let output = File::create(&log)?;
         let mut child = self.cluster.command();
@@ -178,7 +178,10 @@ impl Operator<'_> {
 
     /// Gives the application and the monitoring the current addresses and credentials.
     pub(super) fn deploy(&self) {
-        self.application.deployment.update(&self.cluster, &self.secret);
+        let count = self.cluster.nodes() / self.application.sites.len();
+        for (number, site) in self.application.sites.iter().enumerate() {
+            site.deployment.update(&self.cluster, number * count..(number + 1) * count, &self.secret);
+        }
         self.recorder.observe(&self.cluster);
     }
 

@@ -4,6 +4,8 @@
 //! The load is open: each operation is due at a time that does not depend on earlier replies, and its latency counts from
 //! then. Its rate is a third of the capacity, which the test measures first. The events take up to three quarters of the run.
 //! The rest has none, and shows whether the nodes' use of resources levels off. At the end, every key is read.
+//!
+//! [`sites`] has the events of a run with two sites.
 
 mod application;
 mod connections;
@@ -11,6 +13,7 @@ mod events;
 mod host;
 mod record;
 mod report;
+mod sites;
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -24,6 +27,7 @@ use gramme_testkit::TestCluster;
 use gramme_testkit::disk_faults::{SWITCH_ENV, Shim};
 use gramme_testkit::programs::text;
 use gramme_testkit::redis::concurrently;
+use parking_lot::Mutex;
 use xtask::run::{cargo, target};
 
 use self::application::{Application, Client, PROFILE_BYTES, Subscriber, Watcher};
@@ -31,10 +35,11 @@ use self::connections::Failure;
 use self::events::{Event, Operator, STEP_TIMEOUT};
 use self::host::{Host, MONOTONIC_ENV};
 use self::record::{NO_EVENT, Recorder, SAMPLE_INTERVAL, Tolerance};
+use self::sites::Sites;
 use crate::bench::common::wait_until_idle_within;
 
 const CLIENTS: usize = 32;
-/// The number of subscribers, and of watchers.
+/// The number of subscribers, of watchers, and with two sites, of the clients that use locks.
 const LISTENERS: usize = 3;
 const MEMORY_MIB: u64 = 512;
 /// The time for which the clients run without pauses, to measure the capacity. It must include the compactions and
@@ -61,6 +66,9 @@ pub(crate) struct Args {
     /// Size of the data on each node, in MB
     #[arg(long, default_value_t = 2_000, value_parser = clap::value_parser!(u64).range(100..1_000_000))]
     megabytes: u64,
+    /// Number of sites. With 2, the events are failures of the link between them and of a whole site
+    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..=2), conflicts_with = "only")]
+    sites: u8,
     /// Run only these events, in this order
     #[arg(long, value_enum, value_delimiter = ',')]
     only: Vec<Event>,
@@ -72,10 +80,11 @@ pub(crate) struct Args {
 pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
     let (Some(host), Some(binary)) = (Host::current()?, &args.binary) else { return prepare(args) };
     let directory = host.library.parent().context("the library has no directory")?.to_owned();
-    let application = Application::new(args.megabytes as usize * 1_000_000 / PROFILE_BYTES / CLIENTS);
+    let application =
+        Application::new(args.megabytes as usize * 1_000_000 / PROFILE_BYTES / CLIENTS, args.sites);
     let recorder = Recorder::default();
     let shim = Shim::build()?;
-    let cluster = start_cluster(binary, &directory, &host, &shim)?;
+    let cluster = start_cluster(binary, args.sites, &directory, &host, &shim)?;
     let disk_bytes = 2_500_000 * args.megabytes + (1 << 30);
     let application = &application;
     let recorder = &recorder;
@@ -93,7 +102,10 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
     // Compactions continue for minutes after the initial data was written, and would halve the measured capacity.
     let nodes: Vec<u32> = (0..operator.cluster.nodes()).map(|at| operator.cluster.node_pid(at)).collect();
     wait_until_idle_within(&nodes, STEP_TIMEOUT)?;
-    overwrite(&mut clients, &nodes).context("cannot overwrite the initial data")?;
+    let links = application.has_two_sites().then(|| sites::connect(&operator.cluster));
+    if links.is_none() {
+        overwrite(&mut clients, &nodes).context("cannot overwrite the initial data")?;
+    }
     let capacity = measure_capacity(&mut clients).context("cannot measure the capacity")?;
     // The backlog of that overload is not part of the run. The nodes may close idle connections meanwhile.
     wait_until_idle_within(&nodes, CALIBRATION_TIME)?;
@@ -107,13 +119,20 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
     println!("{title}");
 
     let directory = operator.directory.clone();
-    under_load(application, recorder, &directory, &mut clients, rate, || run_events(args, &mut operator));
+    let clients: Vec<_> = clients.into_iter().map(Mutex::new).collect();
+    under_load(application, recorder, &directory, &clients, rate, || match links {
+        Some(links) => Sites { operator: &mut operator, clients: &clients, links }
+            .run(Duration::from_secs(60 * args.minutes)),
+        None => run_events(args, &mut operator),
+    });
     let report = || -> anyhow::Result<bool> {
         let record = recorder.lock();
         let problems = report::problems(&record, MEMORY_MIB << 20);
         let list: String = problems.iter().map(|problem| format!("\nFAILED: {problem}\n")).collect();
-        let summary =
-            format!("{title}\n\n{}\n\n{}\n{list}", report::table(&record), report::resources(&record));
+        let mut sections = vec![title.clone(), report::table(&record)];
+        sections.extend(application.has_two_sites().then(|| report::replication(&record)));
+        sections.push(report::resources(&record));
+        let summary = format!("{}\n{list}", sections.join("\n\n"));
         println!("{summary}");
         fs::write(directory.join("endurance.md"), summary)?;
         Ok(problems.is_empty())
@@ -121,8 +140,11 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
     // The final read takes minutes, and may be interrupted.
     report()?;
     let chart = report::chart(&recorder.lock(), &directory.join("endurance.svg"));
+    if application.has_two_sites() {
+        sites::catch_up(&operator.cluster)?;
+    }
     println!("reading all keys");
-    if let Err(error) = concurrently(&mut clients, |client| Ok(client.verify()?)) {
+    if let Err(error) = concurrently(&clients, |client| Ok(client.lock().verify()?)) {
         recorder.fail(error.context("the final read has failed"));
     }
     ensure!(report()?, "the run has the problems above; the nodes' logs are in {}", directory.display());
@@ -162,12 +184,21 @@ fn prepare(args: &Args) -> anyhow::Result<()> {
     match Host::enter(&directory, &arguments)? {}
 }
 
-fn start_cluster(binary: &Path, directory: &Path, host: &Host, shim: &Shim) -> anyhow::Result<TestCluster> {
+fn start_cluster(
+    binary: &Path,
+    sites: u8,
+    directory: &Path,
+    host: &Host,
+    shim: &Shim,
+) -> anyhow::Result<TestCluster> {
     let threads = (std::thread::available_parallelism()?.get() / 3).max(1);
-    TestCluster::builder(3)
+    let builder = match sites {
+        1 => TestCluster::builder(3).zones(&["a", "b", "c"]),
+        _ => TestCluster::builder(4).proxy().layout(sites::layout()?),
+    };
+    builder
         .binary(binary)
         .directory(directory)
-        .zones(&["a", "b", "c"])
         .setting("max_memory_mib", MEMORY_MIB)
         .setting("worker_threads", threads)
         .variable("LD_PRELOAD", &format!("{} {}", text(&host.library), text(&shim.library)))
@@ -212,42 +243,63 @@ fn under_load(
     application: &Application,
     recorder: &Recorder,
     directory: &Path,
-    clients: &mut [Client<'_>],
+    clients: &[Mutex<Client<'_>>],
     rate: f64,
     body: impl FnOnce() -> anyhow::Result<()>,
 ) {
     let stop = AtomicBool::new(false);
     let is_running = || !stop.load(Ordering::Relaxed);
-    let listen = |step: &mut dyn FnMut() -> Result<(), Failure>| {
+    // Returns nothing while the site of the client `number` is down.
+    let at_site = |number: usize, step: &mut dyn FnMut() -> Result<(), Failure>| {
+        let is_up = || application.sites[application.site_of(number)].is_running.load(Ordering::SeqCst);
+        is_up().then(|| step().map_err(|failure| if is_up() { failure } else { failure.remote() }))
+    };
+    let needs_both_sites =
+        |failure: Failure| if application.has_two_sites() { failure.remote() } else { failure };
+    let listen = |number: usize, step: &mut dyn FnMut() -> Result<(), Failure>| {
         while is_running() {
-            let result = step();
-            // Nothing is published after the end.
-            if result.is_err() && is_running() {
-                recorder.record(None, &result);
-                sleep(RECONNECT_DELAY);
+            match at_site(number, step) {
+                Some(Ok(())) => continue,
+                // Nothing is published after the end.
+                Some(failed) if is_running() => recorder.record(None, &failed),
+                Some(_) | None => {}
             }
+            sleep(RECONNECT_DELAY);
         }
     };
     recorder.begin(NO_EVENT, Tolerance::Nothing);
     std::thread::scope(|scope| {
-        for client in clients {
-            scope.spawn(|| {
+        for (number, client) in clients.iter().enumerate() {
+            scope.spawn(move || {
                 let mut due = Instant::now();
                 while is_running() {
                     // The intervals of a Poisson process.
                     due +=
                         Duration::from_secs_f64(-(1.0 - rand::random::<f64>()).ln() * CLIENTS as f64 / rate);
                     sleep(due.saturating_duration_since(Instant::now()));
-                    let result = client.step();
-                    recorder.record(Some(due.elapsed()), &result);
+                    // An event locks the client to pause it.
+                    if let Some(result) =
+                        client.try_lock().and_then(|mut client| at_site(number, &mut || client.step()))
+                    {
+                        recorder.record(Some(due.elapsed()), &result);
+                    }
                 }
             });
         }
         for number in 0..LISTENERS {
-            let mut subscriber = Subscriber::new(application);
+            let mut subscriber = Subscriber::new(application, number);
             let mut watcher = Watcher::new(application, number);
-            scope.spawn(move || listen(&mut || subscriber.step()));
-            scope.spawn(move || listen(&mut || watcher.step()));
+            scope.spawn(move || listen(number, &mut || subscriber.step().map_err(needs_both_sites)));
+            scope.spawn(move || listen(number, &mut || watcher.step()));
+            if application.has_two_sites() {
+                let mut client = Client::new(application, CLIENTS + number);
+                scope.spawn(move || {
+                    listen(CLIENTS + number, &mut || {
+                        sleep(RECONNECT_DELAY);
+                        client.step_locks().map_err(needs_both_sites)
+                    });
+                });
+            }
         }
         scope.spawn(|| {
             let mut due = Instant::now();

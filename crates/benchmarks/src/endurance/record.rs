@@ -23,6 +23,8 @@ const MAX_PRINTED: u64 = 5;
 pub(super) enum Tolerance {
     Nothing,
     Reconnections,
+    /// Only [`Failure::Remote`].
+    RemoteFailures,
     Failures,
 }
 
@@ -33,13 +35,14 @@ pub(super) struct Results {
     pub(super) reconnected: u64,
     pub(super) rejected: u64,
     pub(super) unknown: u64,
+    pub(super) remote: u64,
     pub(super) wrong: u64,
 }
 
 impl Default for Results {
     fn default() -> Self {
         let latencies = Histogram::new(2).expect("the precision is valid");
-        Self { latencies, reconnected: 0, rejected: 0, unknown: 0, wrong: 0 }
+        Self { latencies, reconnected: 0, rejected: 0, unknown: 0, remote: 0, wrong: 0 }
     }
 }
 
@@ -58,6 +61,7 @@ impl Results {
             Failure::Reconnected(_) => &mut self.reconnected,
             Failure::Rejected(_) => &mut self.rejected,
             Failure::Unknown(_) => &mut self.unknown,
+            Failure::Remote(_) => &mut self.remote,
             Failure::Wrong(_) => &mut self.wrong,
         };
         *count += 1;
@@ -71,6 +75,15 @@ pub(super) struct Period {
     pub(super) tolerance: Tolerance,
     pub(super) start: Duration,
     pub(super) results: Results,
+    pub(super) replication: Option<Replication>,
+}
+
+/// The traffic between two sites during an event.
+pub(super) struct Replication {
+    /// The time from the end of the fault until both sites had all earlier writes.
+    pub(super) catch_up: Duration,
+    pub(super) link_bytes: u64,
+    pub(super) written_bytes: u64,
 }
 
 /// The resources that one node uses.
@@ -155,7 +168,13 @@ impl Recorder {
         let mut record = self.lock();
         let start = record.started_at.get_or_insert_with(Instant::now).elapsed();
         println!("{:5} s  {name}", start.as_secs());
-        record.periods.push(Period { name, tolerance, start, results: Results::default() });
+        record.periods.push(Period {
+            name,
+            tolerance,
+            start,
+            results: Results::default(),
+            replication: None,
+        });
     }
 
     /// Records the end of an operation, with its latency if it is part of the paced load.
@@ -173,6 +192,12 @@ impl Recorder {
             if period.results.count(failure) <= MAX_PRINTED {
                 println!("{:5} s    {:.400}", now.as_secs(), failure.to_string());
             }
+        }
+    }
+
+    pub(super) fn record_replication(&self, replication: Replication) {
+        if let Some(period) = self.lock().periods.last_mut() {
+            period.replication = Some(replication);
         }
     }
 

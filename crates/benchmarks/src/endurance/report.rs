@@ -9,7 +9,7 @@ use plotters::prelude::*;
 use xtask::run::markdown;
 
 use super::application::PROFILE_BYTES;
-use super::record::{NO_EVENT, Period, Record, Results, Sample, Tolerance, Usage};
+use super::record::{NO_EVENT, Period, Record, Replication, Results, Sample, Tolerance, Usage};
 
 /// The shortest final period that shows a trend. In a shorter one, the nodes are still settling after the last event.
 const MIN_FINAL_PERIOD: Duration = Duration::from_secs(600);
@@ -209,9 +209,33 @@ pub(super) fn table(record: &Record) -> String {
         rest.unknown += results.unknown;
         duration += span.end - span.start;
     }
-    add(String::new(), "None", duration, &rest);
+    if duration.as_secs() > 0 {
+        add(String::new(), "None", duration, &rest);
+    }
     for (number, (period, span)) in (1..).zip(events(record)) {
         add(format!("{number}"), period.name, span.end - span.start, &period.results);
+    }
+    table.trim_fmt()
+}
+
+/// Returns a table of the replication between two sites.
+pub(super) fn replication(record: &Record) -> String {
+    let mut table = markdown([
+        "event",
+        "seconds to catch up",
+        "bytes between the sites per byte written",
+        "failures that need a lost site",
+    ]);
+    for Period { name, results, replication, .. } in &record.periods {
+        if let Some(Replication { catch_up, link_bytes, written_bytes }) = replication {
+            let ratio = *link_bytes as f64 / *written_bytes as f64;
+            table.add_row([
+                (*name).to_owned(),
+                format!("{:.1}", catch_up.as_secs_f64()),
+                format!("{ratio:.1}"),
+                results.remote.to_string(),
+            ]);
+        }
     }
     table.trim_fmt()
 }
@@ -219,11 +243,12 @@ pub(super) fn table(record: &Record) -> String {
 /// Returns the violated requirements.
 pub(super) fn problems(record: &Record, memory_budget_bytes: u64) -> Vec<String> {
     let mut problems: Vec<_> = record.errors.iter().map(|error| format!("{error:#}")).collect();
-    for Period { name, tolerance, start, results } in &record.periods {
+    for Period { name, tolerance, start, results, .. } in &record.periods {
         // The other nodes must keep serving.
         let excess = |count: u64| count.saturating_sub(results.latencies.len() / 4);
         let count = match tolerance {
-            Tolerance::Nothing => results.wrong + results.failed() + results.reconnected,
+            Tolerance::Nothing => results.wrong + results.failed() + results.reconnected + results.remote,
+            Tolerance::RemoteFailures => results.wrong + results.failed() + results.reconnected,
             Tolerance::Reconnections => results.wrong + results.failed() + excess(results.reconnected),
             Tolerance::Failures => results.wrong + excess(results.failed() + results.reconnected),
         };
@@ -342,7 +367,7 @@ mod tests {
         for (name, tolerance, start) in first.into_iter().chain(last) {
             let start = Duration::from_secs(start);
             let results = Results::default();
-            record.periods.push(Period { name, tolerance, start, results });
+            record.periods.push(Period { name, tolerance, start, results, replication: None });
         }
         for second in (5..=4_450 + 900 * extensions).step_by(5) {
             let mut results = Results::default();
