@@ -134,8 +134,7 @@ fn failure_in(reply: &ListKeysReply, partition: PartitionId) -> Option<ReplicaEr
     to_replica_error(reply.unavailable[at].1)
 }
 
-/// Returns the read quorum of a listing or an index query: the largest R or PR of the bucket, or of all buckets of the type,
-/// and at least a majority.
+/// Returns the largest R or PR of the bucket, or of all buckets of the type.
 ///
 /// Returns `None` if the bucket type does not exist.
 pub fn bucket_read_quorum(
@@ -151,7 +150,7 @@ pub fn bucket_read_quorum(
         None => cluster.buckets.all_of_type(bucket_type).map(owners).max(),
     }?;
     // Unlike a count, a majority adapts to the old owners of a partition while N changes.
-    Some(if largest > count(Quorum::Majority) { Quorum::Count(largest) } else { Quorum::Majority })
+    Some(if largest == count(Quorum::Majority) { Quorum::Majority } else { Quorum::Count(largest) })
 }
 
 impl Coordinator {
@@ -182,6 +181,8 @@ impl Coordinator {
         let Some(r) = bucket_read_quorum(cluster, &request.bucket_type, request.bucket.as_deref()) else {
             return cx.reply(request_id, Response::ListKeys(Err(GetError::UnknownType(request.bucket_type))));
         };
+        let is_minority = matches!(r, Quorum::Count(count) if count <= cluster.map.replication_factor() / 2);
+        let r = if is_minority { Quorum::Majority } else { r };
         let Cursor { hash, after } = request.after.clone().unwrap_or(Cursor::at(KeyHash(0)));
         // The page ends with this shard, because its gets must run on the shard of their keys.
         let partition = cluster.map.layout().partition_of(hash);
