@@ -254,7 +254,8 @@ impl Observation {
             .max()?;
         let observed: BTreeSet<_> = self.states().map(|state| state.field("run_id")).collect();
         (role == Role::Source && (observed.len() as u64) < members).then_some(
-            "not all members were reached at a Redis port, so writes would go unnoticed; name each with --via, or accept writes with --allow-writes",
+            "not all members were reached at a Redis port, so writes would go unnoticed; accept them with \
+             --allow-writes, or in an export, name each with --via",
         )
     }
 

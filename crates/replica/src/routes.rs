@@ -43,10 +43,13 @@ impl ClientRoutes {
     /// Returns `true` if this node is degraded, and enough members are healthy to take its clients.
     #[must_use]
     pub fn should_shed_clients(&self) -> bool {
+        if !self.others.iter().any(|other| other.is_healthy) {
+            return false;
+        }
         let healthy = self.others.iter().chain(&self.remote).filter(|other| other.is_healthy).count();
         if self.is_only_lossy_member() {
             // This node often misses the heartbeats of healthy members.
-            return healthy > 0;
+            return true;
         }
         self.degradation.is_some() && 2 * healthy > self.others.len() + self.remote.len() + 1
     }

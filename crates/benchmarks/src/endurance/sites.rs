@@ -67,15 +67,16 @@ pub(super) fn connect(cluster: &TestCluster) -> [Link; 2] {
     [NORTH, SOUTH].map(|site| cluster.proxy().add_link(NODES[site].clone(), NODES[1 - site].clone(), HEALTHY))
 }
 
-/// Waits until the nodes report that all members have the writes so far, and returns the time that this took.
-pub(super) fn catch_up(cluster: &TestCluster) -> anyhow::Result<Duration> {
+/// Waits until the nodes report that all members have the writes so far.
+pub(super) fn catch_up(cluster: &TestCluster) -> anyhow::Result<()> {
+    ensure!((0..cluster.nodes()).all(|at| !cluster.has_exited(at)), "a node has exited");
     let started_at = Instant::now();
     for at in 0..cluster.nodes() {
         wait_up_to(STEP_TIMEOUT, "the sites catch up", || {
             delivered_until(cluster, at).is_ok_and(|until| until >= started_at)
         })?;
     }
-    Ok(started_at.elapsed())
+    Ok(())
 }
 
 /// Returns the time before which all writes of a node have reached all members, according to its replication lag.
@@ -109,20 +110,35 @@ impl Sites<'_, '_> {
             let started_at = Instant::now();
             let link_bytes_before = self.link_bytes();
             let written_bytes_before = application.written_bytes();
-            let catch_up =
-                self.run_event(event, duration * minutes / total_minutes, healthy_rate).context(name)?;
+            let catch_up = self.run_event(event, duration * minutes / total_minutes, healthy_rate);
+            // The final read also needs the link after a failure.
+            self.set_links(HEALTHY);
+            let catch_up = catch_up.context(name)?;
             let link_bytes = self.link_bytes() - link_bytes_before;
             if event == SiteEvent::Healthy {
                 healthy_rate = link_bytes / 2 / started_at.elapsed().as_secs().max(1);
             }
             let written_bytes = application.written_bytes() - written_bytes_before;
             recorder.record_replication(Replication { catch_up, link_bytes, written_bytes });
-            for checked in [application.check_waits(), self.compare_sites(event)] {
+            for checked in
+                [application.check_waits(), self.compare_sites(event), self.check_remote_requests()]
+            {
                 if let Err(error) = checked {
                     recorder.fail(error.context(name));
                 }
             }
         }
+        // A brief stall of all requests, as when the link breaks, is too small a part of its event.
+        let record = recorder.lock();
+        let stalls = record
+            .samples
+            .iter()
+            .filter(|sample| sample.results.quantile_ms(0.9) >= ROUND_TRIP.as_millis() as f64);
+        let stalls: Vec<_> = stalls.map(|sample| sample.end.as_secs()).collect();
+        ensure!(
+            stalls.is_empty(),
+            "a tenth of the operations took as long as a round trip before the seconds {stalls:?}"
+        );
         Ok(())
     }
 
@@ -250,6 +266,20 @@ impl Sites<'_, '_> {
             if is_rewritten {
                 connections[1 - deleted_at].redis(&["SET", &key, "new"])?;
             }
+        }
+        Ok(())
+    }
+
+    /// Checks that strict keys and messages between the sites work again, because an event tolerates their failures.
+    fn check_remote_requests(&self) -> anyhow::Result<()> {
+        for site in [NORTH, SOUTH] {
+            let mut connections = self.connections();
+            connections[site].redis(&["INCR", "lock:healed"])?;
+            connections[1 - site].redis(&["SUBSCRIBE", "healed"])?;
+            connections[site].redis(&["PUBLISH", "healed", "yes"])?;
+            connections[1 - site]
+                .with_redis(gramme_testkit::redis::receive)
+                .context("a message has not arrived")?;
         }
         Ok(())
     }

@@ -27,17 +27,21 @@ fn add_and_remove_nodes_page_works() -> anyhow::Result<()> {
 fn dev_remove_keeps_the_directory_until_the_process_exits() -> anyhow::Result<()> {
     supervise!();
     let dev = TestCluster::builder(0).start_dev(&["--nodes", "4"])?;
-    // This process stands in for a node that was started by hand, and writes its last file long after it has closed its ports.
-    let script = "cd \"$1\"; rm data/LOCK; exec 9> data/LOCK; flock 9; touch locked; \
-        while kill -0 $0 2>/dev/null; do sleep 0.1; done; sleep 2; touch \"$1/last\"";
-    let mut slow =
-        Command::new("sh").args(["-c", script, &dev.node_pid(3).to_string()]).arg(dev.node_dir(3)).spawn()?;
-    gramme_testkit::wait_for("the store is locked", || dev.node_dir(3).join("locked").exists())?;
-    let exit = std::thread::spawn(move || slow.wait());
+    // This thread stands in for a node that was started by hand, and writes its last file long after it has closed its ports.
+    let directory = dev.node_dir(3);
+    std::fs::remove_file(directory.join("data/LOCK"))?;
+    let lock = std::fs::File::create(directory.join("data/LOCK"))?;
+    lock.lock()?;
+    let pid = dev.node_pid(3);
+    let exit = std::thread::spawn(move || -> anyhow::Result<()> {
+        let _lock = lock;
+        gramme_testkit::wait_for_transfers("the node exits", || gramme_testkit::processes::has_exited(pid))?;
+        std::thread::sleep(std::time::Duration::from_secs(2));
+        std::fs::write(directory.join("last"), "").context("the directory was removed too early")
+    });
     DocTestRunner::new(dev.state.path())
         .run_excerpt("```console\n$ gramme dev remove n4\n…\nn4 … was removed")?;
-    ensure!(exit.join().expect("waiting does not panic")?.success(), "the directory was removed too early");
-    Ok(())
+    exit.join().expect("waiting does not panic")
 }
 
 #[test]

@@ -10,8 +10,8 @@ use std::path::Path;
 
 use anyhow::{Context, ensure};
 use gramme_testkit::ports::free_port;
-use gramme_testkit::supervise;
 use gramme_testkit::supervisor::log_directory;
+use gramme_testkit::{TestCluster, supervise};
 use xtask::run::{require_packages, root, succeeds, text};
 
 use crate::operations::run_text_in;
@@ -35,6 +35,29 @@ fn multiple_data_centers_page_works() -> anyhow::Result<()> {
         page.split_once("## Operate during a network partition").context("the page has changed")?;
     run_guide(guide, &["n1", "n2", "n3", "n4"])?;
     super::operations::run_page_text(examples, Vec::new())
+}
+
+#[test]
+fn isolated_site_takes_defaults_and_answers_index_queries() -> anyhow::Result<()> {
+    supervise!();
+    let layout = "replicas = 3\nmembers = { n1 = {}, n2 = {}, n3 = {} }\n";
+    let mut cluster = TestCluster::builder(3).layout(layout.to_owned()).start()?;
+    cluster.run(&["index", "create", "--type", "lww", "orders", "by-status", "--field", "status"])?;
+    cluster.kill(2)?;
+    cluster.wait_until_peer_down(0)?;
+    let file = cluster.layout_file();
+    fs::write(&file, format!("{layout}defaults = {{ r = 1 }}"))?;
+    let apply = |option| cluster.run(&["plan", "apply", &text(&file)?, option]);
+    ensure!(apply("--dry-run")?.contains("set r=1 for the type grouped"));
+    let unconfirmed = apply("--timeout=1s").expect_err("a member is down").to_string();
+    ensure!(unconfirmed.contains("not all nodes may have its defaults"), "{unconfirmed}");
+    ensure!(apply("--dry-run")?.contains("the cluster matches the file"));
+
+    cluster.kill(1)?;
+    let http = cluster.http(0);
+    http.wait_until_peers_down(2)?;
+    http.get("/types/lww/buckets/orders/indexes/by-status/keys?eq=open")?.assert_status(200)?;
+    http.get("/types/lww/buckets/orders/keys")?.assert_status(503).map(drop)
 }
 
 fn run_guide(guide: &str, names: &[&'static str]) -> anyhow::Result<()> {

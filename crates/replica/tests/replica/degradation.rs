@@ -177,6 +177,19 @@ fn only_node_of_site_keeps_coordinating_behind_slow_uplink() {
 }
 
 #[test]
+fn degraded_node_sends_clients_only_to_its_own_site() {
+    for (zones, offered) in [("aab", 1), ("abb", 0)] {
+        let mut harness = in_zones(zones);
+        harness.set_coordinator(&crdt_key(), CoordinatorScope::Zone);
+        harness.put(1, client_put("v"));
+        harness.run_beside_peers(4, 0);
+        let routes = harness.replica.client_routes();
+        assert_eq!(routes.others.len(), offered);
+        assert_eq!(routes.should_shed_clients(), offered > 0);
+    }
+}
+
+#[test]
 fn slow_links_to_earlier_process_do_not_count() {
     let mut harness = in_zones("aaa");
     for reporter in [B, C] {

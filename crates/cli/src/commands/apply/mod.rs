@@ -59,10 +59,12 @@ pub(super) fn run(args: &ApplyArgs, client: &HttpClient, names: &mut NodeNames) 
                 "the layout matches the file, but not all nodes may have its defaults; repeat this command: {reason}"
             )
         };
-        for change in &defaults {
-            retry(args, started_at, names, |_| change.apply(client))
-                .map_err(|error| map_message(error, unfinished))?;
-        }
+        // A change takes effect even if a member is down and cannot confirm it, so a failure must not skip the other types.
+        let apply_all = |_: &mut NodeNames| {
+            let results: Vec<_> = defaults.iter().map(|change| change.apply(client)).collect();
+            results.into_iter().collect::<anyhow::Result<()>>()
+        };
+        retry(args, started_at, names, apply_all).map_err(|error| map_message(error, unfinished))?;
     }
     let with_defaults = |view: Vec<u8>| -> anyhow::Result<Vec<u8>> {
         let mut plan: PlanResponse = parse_json(&view)?;
