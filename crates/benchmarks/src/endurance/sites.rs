@@ -1,4 +1,4 @@
-//! `cargo xtask endurance --sites 2`: the deployment of `docs/multiple-data-centers.md`, and the failures of its link and sites.
+//! `cargo xtask endurance --sites 2`: the deployment of `docs/multiple-data-centers.md`, and its failures.
 //!
 //! The clients of a site check their replies against that site's writes, and none of their requests may fail or wait for the
 //! other site. Locks need a majority, so separate clients use them. After each event, the test waits until the replication lag

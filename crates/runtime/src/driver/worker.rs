@@ -550,7 +550,10 @@ impl ShardIoState {
         let operation = Operation::from_request(&request);
         let subject = matches!(requester, Requester::Native(_)).then(|| Subject::of(&request)).flatten();
         let is_watch = matches!(request, ClientRequest::Watch(_));
-        let writes_database = matches!(&request, ClientRequest::Put(put) if put.key.is_crdt() && StrictKeys::database(put.key.bucket()).is_some());
+        let writes_database = match &request {
+            ClientRequest::Put(put) => put.key.is_crdt() && StrictKeys::database(put.key.bucket()).is_some(),
+            _ => false,
+        };
         if is_watch {
             self.next_watch_sweep.get_or_insert(started_at + WATCH_SWEEP_INTERVAL);
             if let Requester::Native(NativeCall { connection, id, .. }) = &requester {
