@@ -47,7 +47,7 @@ fn isolated_site_takes_defaults_and_answers_index_queries() -> anyhow::Result<()
     cluster.wait_until_peer_down(0)?;
     let file = cluster.layout_file();
     fs::write(&file, format!("{layout}defaults = {{ r = 1 }}"))?;
-    let apply = |option| cluster.run(&["plan", "apply", &text(&file)?, option]);
+    let apply = |option| cluster.run(&["plan", "apply", text(&file)?, option]);
     ensure!(apply("--dry-run")?.contains("set r=1 for the type grouped"));
     let unconfirmed = apply("--timeout=1s").expect_err("a member is down").to_string();
     ensure!(unconfirmed.contains("not all nodes may have its defaults"), "{unconfirmed}");
@@ -57,7 +57,7 @@ fn isolated_site_takes_defaults_and_answers_index_queries() -> anyhow::Result<()
     let http = cluster.http(0);
     http.wait_until_peers_down(2)?;
     http.get("/types/lww/buckets/orders/indexes/by-status/keys?eq=open")?.assert_status(200)?;
-    http.get("/types/lww/buckets/orders/keys")?.assert_status(503).map(drop)
+    http.get("/types/lww/buckets/orders/keys?keys=true")?.assert_status(503).map(drop)
 }
 
 fn run_guide(guide: &str, names: &[&'static str]) -> anyhow::Result<()> {

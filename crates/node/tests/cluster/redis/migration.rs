@@ -236,7 +236,7 @@ fn export_detects_writes_through_other_interfaces_and_nodes() -> anyhow::Result<
     // The export observes its destination after its source.
     let http = cluster.http(1);
     let url = start_fake_redis("", "", move || {
-        drop(http.send("DELETE", "/types/redis/buckets/0/keys/k", &[], b""))
+        drop(http.send("DELETE", "/types/redis/buckets/0/keys/k", &[], b""));
     })?;
     ensure!(export(&url, &[], 4)?.contains("received writes"));
     Ok(())
