@@ -640,8 +640,7 @@ struct ReceiverClosed;
 
 /// Sends received frames to the event channel, after waiting for memory in the pools for `priority`.
 ///
-/// A node may need a long time for a large frame, which would fill the pool that all peers share. Such a frame keeps its
-/// connection's `slot` instead.
+/// A node's large frame gives up its connection's `slot` if the pools have room for it, so that it delays no later frame.
 async fn deliver(
     connection: &Connection,
     frames: Vec<Frame>,
@@ -655,13 +654,20 @@ async fn deliver(
         Priority::Foreground => &connection.inner.recv_memory[0],
         Priority::Background => &connection.inner.recv_memory[1],
     };
-    let own = semaphore.acquire(bytes).await.ok_or(ReceiverClosed)?;
-    let shared = match &connection.inner.peer_pools {
-        Some(_) if slot.is_some() => slot.take(),
-        Some(pools) if priority != Priority::Control => pools.unhandled_memory.acquire(bytes).await,
-        _ => None,
+    let pools = connection.inner.peer_pools.as_ref();
+    let permit = if slot.is_some()
+        && let Some((own, shared)) = pools.and_then(|pools| pools.try_hold_large(bytes))
+    {
+        RecvPermit { _permits: (own, Some(shared)) }
+    } else {
+        let own = semaphore.acquire(bytes).await.ok_or(ReceiverClosed)?;
+        let shared = match pools {
+            Some(_) if slot.is_some() => slot.take(),
+            Some(pools) if priority != Priority::Control => pools.unhandled_memory.acquire(bytes).await,
+            _ => None,
+        };
+        RecvPermit { _permits: (own, shared) }
     };
-    let permit = RecvPermit { _permits: (own, shared) };
     let event =
         ConnectionEvent::Frames { connection: connection.clone(), frames, received: Instant::now(), permit };
     events.send(event).await.map_err(|_| ReceiverClosed)

@@ -220,7 +220,8 @@ impl Endpoint {
     /// Limits the memory for the frames that are queued for all other nodes. By default, only each connection has a
     /// limit. Only the first call has an effect, and existing connections are not affected.
     ///
-    /// Received frames that wait to be handled may use a quarter as much in addition.
+    /// Received frames above 64 KiB that wait to be handled may use half of it, and smaller ones a quarter as much in
+    /// addition.
     pub fn set_peer_memory(&self, bytes: usize) {
         let _ = self.peer_pools.set(PeerPools::new(bytes));
     }

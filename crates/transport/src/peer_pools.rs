@@ -4,8 +4,11 @@
 //! grows only while it is smaller than the free part of the pool, and an empty queue always accepts a frame. The receive
 //! pool needs no such rule, because it holds only complete frames, which the local node handles without waiting for
 //! their sender.
+//!
+//! A node may need a long time for a large frame, which would fill the receive pool. The large frames that have been
+//! received therefore count as one more queue in the send pool.
 
-use crate::client_limits::ByteSemaphore;
+use crate::client_limits::{BytePermit, ByteSemaphore};
 use crate::settings::{MAX_QUEUED_LARGE_BYTES, SEND_BUFFER_BYTES};
 
 /// The memory pools shared by all node connections of an endpoint, and each connection's share.
@@ -15,6 +18,8 @@ pub(crate) struct PeerPools {
     pub(crate) send_memory: ByteSemaphore,
     /// The memory pool for received frames that have not been handled yet, except for large frames.
     pub(crate) unhandled_memory: ByteSemaphore,
+    /// The part of `send_memory` that received large frames use.
+    unhandled_large_memory: ByteSemaphore,
     /// The capacity of each of a connection's two data buffers. As much again can be in the process of being written.
     pub(crate) buffer_bytes: usize,
     /// The limit for the large frames that are queued on one connection.
@@ -26,8 +31,17 @@ impl PeerPools {
         Self {
             send_memory: ByteSemaphore::new(bytes),
             unhandled_memory: ByteSemaphore::new(bytes / 4),
+            unhandled_large_memory: ByteSemaphore::new(bytes),
             buffer_bytes: SEND_BUFFER_BYTES.min(bytes / 16),
             large_bytes: MAX_QUEUED_LARGE_BYTES.min(bytes / 2),
         }
+    }
+
+    /// Reserves memory for a received large frame, unless less would then be free than all such frames use.
+    pub(crate) fn try_hold_large(&self, bytes: usize) -> Option<(BytePermit, BytePermit)> {
+        let own = self.unhandled_large_memory.try_acquire(bytes)?;
+        let shared =
+            self.send_memory.try_acquire_share(bytes, self.unhandled_large_memory.used_bytes() + bytes)?;
+        Some((own, shared))
     }
 }

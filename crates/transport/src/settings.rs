@@ -64,7 +64,7 @@ pub(crate) const UNRESPONSIVE_TIMEOUT: Duration = Duration::from_secs(1);
 pub(crate) const IDLE_TICKS: usize = 3;
 /// The maximum body size of a frame on a shared stream. Larger frames get their own stream.
 pub(crate) const LARGE_FRAME_THRESHOLD_BYTES: usize = 64 << 10;
-/// The maximum number of large frames per connection that are being received or waiting to be handled.
+/// The maximum number of large frames per connection that are being received, or that wait outside the memory pools.
 pub(crate) const MAX_CONCURRENT_LARGE_FRAMES: usize = 4;
 /// Timeout for sending a large frame to a client, or receiving one from it.
 pub(crate) const CLIENT_FRAME_TIMEOUT: Duration = Duration::from_secs(30);

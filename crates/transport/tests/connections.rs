@@ -369,3 +369,26 @@ async fn unhandled_frames_of_peers_wait_for_memory() {
         unhandled.push(b.next().await);
     }
 }
+
+#[tokio::test]
+async fn unhandled_large_frames_delay_no_others_until_they_use_half_of_the_pool() {
+    let ca = create_ca();
+    let a = node(&ca);
+    let mut b = node(&ca);
+    b.endpoint.set_peer_memory(21 << 20);
+    let connection = a.endpoint.connect(b.address(), Protocol::Node, b.node).await.expect("a connection");
+    let reverse = b.wait_established().await;
+    // Ten frames fit in the pool, and four more keep the connection's slots.
+    let mut unhandled = Vec::new();
+    for id in 0..14 {
+        connection.send(request(id, 1 << 20)).expect("room");
+        unhandled.push(b.next().await);
+    }
+    connection.send(request(14, 1 << 20)).expect("room");
+    assert!(tokio::time::timeout(Duration::from_millis(200), b.frames()).await.is_err());
+    for id in 0..4 {
+        reverse.send(request(id, 1 << 20)).expect("room for sending");
+    }
+    drop(unhandled);
+    b.frames().await;
+}

@@ -85,7 +85,7 @@ async fn connection_survives_timeout_of_large_frame() {
     };
     // These frames wait for memory, so the receiver does not start to read the next one.
     for id in 0..5 {
-        send(id, 200 << 10);
+        send(id, 600 << 10);
     }
     send(5, 3 << 20);
     sleep(Duration::from_secs(190)).await;

@@ -1,7 +1,7 @@
 //! Converts frames received on connections to replica inputs, and the replica's messages to frames.
 //!
 //! Large messages of peers are converted on other threads, because that visits every member of their collections
-//! (`object/src/message.rs`). The connection's memory limits cover them while they wait.
+//! (`object/src/message.rs`). The transport's memory limits cover them while they wait.
 
 use std::sync::Arc;
 use std::time::Duration;
