@@ -425,12 +425,15 @@ fn delta_to(layout: &Layout, target: &Target) -> LayoutDelta {
 /// removal if it is added again or reweighted.
 ///
 /// An `Add` or `Weight` cancels a staged `Remove` of the same member. Such an `Add` has no other effect: the
-/// zone and weight stay the same.
+/// zone and weight stay the same. A member has one successor, so a `Replace` cancels an earlier one.
 fn merge_changes(before: &[PlanChange], new: Vec<PlanChange>) -> Vec<PlanChange> {
     let mut all = before.to_vec();
     for change in new {
         if change == PlanChange::Upgrade && all.contains(&change) {
             continue;
+        }
+        if let PlanChange::Replace { old: replaced, .. } = change {
+            all.retain(|before| !matches!(before, PlanChange::Replace { old, .. } if *old == replaced));
         }
         let stays = match &change {
             PlanChange::Add(member) => Some(member.id),

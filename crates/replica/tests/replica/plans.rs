@@ -113,6 +113,19 @@ fn only_joined_node_can_be_added() {
     assert_eq!(stage(&mut harness, add).map(|view| view.changes.len()), Ok(1));
 }
 
+#[test]
+fn second_successor_cancels_the_first() {
+    let mut harness = harness(3);
+    for number in [8, 9] {
+        let node = NodeId(number);
+        let request = ClientRequest::AddJoinedNode { node, addresses: vec![format!("127.0.0.1:{number}")] };
+        harness.step(Input::Client { request_id: ClientRequestId(1), request });
+        harness.commit_all();
+        let replace = PlanChange::Replace { old: B, new: node };
+        assert_eq!(stage(&mut harness, replace.clone()).map(|view| view.changes), Ok(vec![replace]));
+    }
+}
+
 /// Only a member that is down can be force-removed, so that a mistyped ID cannot permanently remove a live
 /// node.
 #[test]
