@@ -221,7 +221,7 @@ impl Endpoint {
     /// limit. Only the first call has an effect, and existing connections are not affected.
     ///
     /// Received frames above 64 KiB that wait to be handled may use half of it, and smaller ones a quarter as much in
-    /// addition.
+    /// addition. Each connection can hold four more large frames outside these limits.
     pub fn set_peer_memory(&self, bytes: usize) {
         let _ = self.peer_pools.set(PeerPools::new(bytes));
     }
