@@ -115,7 +115,8 @@ pub enum ConnectionEvent {
 /// A permit for space in a connection's receive buffer. Dropping it releases the space.
 #[derive(Debug)]
 pub struct RecvPermit {
-    _permits: (BytePermit, Option<BytePermit>),
+    _own: BytePermit,
+    _shared: [Option<BytePermit>; 2],
 }
 
 /// Room for one large frame in a connection's send queue. Dropping it releases the room.
@@ -189,6 +190,8 @@ struct Inner {
     recv_memory: [ByteSemaphore; 2],
     /// The memory pool for received control frames that have not been handled yet.
     control_recv_memory: ByteSemaphore,
+    /// The limit for a node's received large frames that wait in `peer_pools`, so that one peer cannot fill them.
+    large_recv_memory: ByteSemaphore,
     /// The maximum size of a frame that the peer may send.
     max_frame: usize,
     started_at: Instant,
@@ -511,6 +514,7 @@ pub(crate) async fn establish(
             None => ByteSemaphore::new(RECV_BUFFER_BYTES),
         }),
         control_recv_memory: ByteSemaphore::new(CONTROL_BUFFER_BYTES),
+        large_recv_memory: ByteSemaphore::new(MAX_QUEUED_LARGE_BYTES),
         max_frame,
         started_at: Instant::now(),
         acked_until: AtomicU64::new(0),
@@ -656,9 +660,10 @@ async fn deliver(
     };
     let pools = connection.inner.peer_pools.as_ref();
     let permit = if slot.is_some()
-        && let Some((own, shared)) = pools.and_then(|pools| pools.try_hold_large(bytes))
+        && let Some(own) = connection.inner.large_recv_memory.try_acquire(bytes)
+        && let Some(shared) = pools.and_then(|pools| pools.try_hold_large(bytes))
     {
-        RecvPermit { _permits: (own, Some(shared)) }
+        RecvPermit { _own: own, _shared: shared.map(Some) }
     } else {
         let own = semaphore.acquire(bytes).await.ok_or(ReceiverClosed)?;
         let shared = match pools {
@@ -666,7 +671,7 @@ async fn deliver(
             Some(pools) if priority != Priority::Control => pools.unhandled_memory.acquire(bytes).await,
             _ => None,
         };
-        RecvPermit { _permits: (own, shared) }
+        RecvPermit { _own: own, _shared: [shared, None] }
     };
     let event =
         ConnectionEvent::Frames { connection: connection.clone(), frames, received: Instant::now(), permit };

@@ -220,8 +220,8 @@ impl Endpoint {
     /// Limits the memory for the frames that are queued for all other nodes. By default, only each connection has a
     /// limit. Only the first call has an effect, and existing connections are not affected.
     ///
-    /// Received frames above 64 KiB that wait to be handled may use half of it, and smaller ones a quarter as much in
-    /// addition. Each connection can hold four more large frames outside these limits.
+    /// Received frames above 64 KiB that wait to be handled may use half of it, up to 64 MiB per peer. Smaller ones may
+    /// use a quarter as much in addition. Each connection can hold four more large frames outside these limits.
     pub fn set_peer_memory(&self, bytes: usize) {
         let _ = self.peer_pools.set(PeerPools::new(bytes));
     }

@@ -38,10 +38,10 @@ impl PeerPools {
     }
 
     /// Reserves memory for a received large frame, unless less would then be free than all such frames use.
-    pub(crate) fn try_hold_large(&self, bytes: usize) -> Option<(BytePermit, BytePermit)> {
+    pub(crate) fn try_hold_large(&self, bytes: usize) -> Option<[BytePermit; 2]> {
         let own = self.unhandled_large_memory.try_acquire(bytes)?;
         let shared =
             self.send_memory.try_acquire_share(bytes, self.unhandled_large_memory.used_bytes() + bytes)?;
-        Some((own, shared))
+        Some([own, shared])
     }
 }

@@ -392,3 +392,23 @@ async fn unhandled_large_frames_delay_no_others_until_they_use_half_of_the_pool(
     drop(unhandled);
     b.frames().await;
 }
+
+#[tokio::test]
+async fn unhandled_large_frames_of_one_peer_leave_room_for_others() {
+    let ca = create_ca();
+    let mut receiver = node(&ca);
+    receiver.endpoint.set_peer_memory(1 << 30);
+    let mut unhandled = Vec::new();
+    for sender in &[node(&ca), node(&ca)] {
+        let connecting = sender.endpoint.connect(receiver.address(), Protocol::Node, receiver.node);
+        let connection = connecting.await.expect("a connection");
+        receiver.wait_established().await;
+        // With their headers, 63 frames fit in a connection's share, and four more keep its slots.
+        for id in 0..67 {
+            connection.send(request(id, 1 << 20)).expect("room");
+            unhandled.push(receiver.next().await);
+        }
+        connection.send(request(67, 100 << 10)).expect("room");
+        assert!(tokio::time::timeout(Duration::from_millis(200), receiver.frames()).await.is_err());
+    }
+}
