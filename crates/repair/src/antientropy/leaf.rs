@@ -27,7 +27,7 @@ pub(super) const RESPONSE_TIMEOUT_US: u64 = 10_000_000;
 /// The number of local rows that a page may have, even if the peer has compared none of the previous one.
 const MIN_PAGE_ROWS: usize = 8;
 
-/// Adjacent Merkle leaves that differ from a peer's.
+/// Adjacent Merkle leaves that differ from a peer's, or are empty on both nodes.
 #[derive(Clone, Debug)]
 pub(super) struct LeafRange {
     pub(super) partition: PartitionId,

@@ -495,15 +495,18 @@ impl AntiEntropy {
                 exchange.partitions.requeue(*partition);
                 continue;
             };
-            exchange.partitions.on_leaves(*partition, leaves.len());
+            let is_empty = |leaf| leaf_digest(&ours, leaf).count == 0 && leaf_digest(theirs, leaf).count == 0;
+            let mut queued = 0;
             for (leaf, ours, theirs) in leaves {
                 let is_recorded = exchange.digests.len() < MAX_RECORDED_DIGESTS;
                 if is_recorded {
                     exchange.digests.insert((*partition, leaf), (ours, theirs));
                 }
                 let previous = peer.previous_digests.get(&(*partition, leaf));
-                exchange.push_leaf(*partition, leaf, is_recorded && previous == Some(&(ours, theirs)));
+                let is_unchanged = is_recorded && previous == Some(&(ours, theirs));
+                queued += exchange.push_leaf(*partition, leaf, is_unchanged, is_empty);
             }
+            exchange.partitions.on_leaves(*partition, queued);
         }
         exchange.partitions.end_leaves_request(&requested);
         self.finish_full_syncs(local, from);

@@ -435,17 +435,27 @@ impl Exchange {
         }
     }
 
-    /// Queues a differing Merkle leaf for comparison, together with the previous one if they are adjacent.
-    pub(super) fn push_leaf(&mut self, partition: PartitionId, leaf: u32, is_unchanged: bool) {
-        match self.leaves.back_mut() {
-            Some(last)
-                if (last.partition, last.leaves.end, last.is_unchanged)
-                    == (partition, leaf, is_unchanged) =>
-            {
-                last.leaves.end += 1;
-            }
-            _ => self.leaves.push_back(LeafRange { partition, leaves: leaf..leaf + 1, is_unchanged }),
+    /// Queues a differing Merkle leaf for comparison, and returns the number of leaves that this adds.
+    ///
+    /// Each range takes a round trip, so the leaf joins the previous one if only empty leaves are between them.
+    pub(super) fn push_leaf(
+        &mut self,
+        partition: PartitionId,
+        leaf: u32,
+        is_unchanged: bool,
+        is_empty: impl Fn(u32) -> bool,
+    ) -> usize {
+        if let Some(last) = self.leaves.back_mut()
+            && (last.partition, last.is_unchanged) == (partition, is_unchanged)
+            && last.leaves.end <= leaf
+            && (last.leaves.end..leaf).all(is_empty)
+        {
+            let added = leaf + 1 - last.leaves.end;
+            last.leaves.end += added;
+            return added as usize;
         }
+        self.leaves.push_back(LeafRange { partition, leaves: leaf..leaf + 1, is_unchanged });
+        1
     }
 
     /// Sends a request for Merkle roots or leaves, and records it as pending.

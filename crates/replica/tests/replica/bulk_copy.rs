@@ -315,3 +315,25 @@ fn row_is_sent_only_if_peer_lacks_version() {
         assert_eq!((reply.objects.len(), reply.missing_keys), (objects, vec![key()]));
     }
 }
+
+#[test]
+fn empty_leaves_do_not_split_comparison() {
+    let mut harness = without_data(ThrottleConfig::DEFAULT);
+    let rows = rows_for(&harness);
+    let mut leaves_per_request = Vec::new();
+    harness.drive(2 * SECOND, |_, _, message| {
+        if let PeerMessage::CompareRange(range) = message {
+            leaves_per_request.push((range.last - range.first + 1) >> (64 - 8 - 6));
+            return None;
+        }
+        let mut reply = reply_with(&rows, message)?;
+        if let PeerMessage::LeavesReply(reply) = &mut reply {
+            for partition in &mut reply.leaves {
+                partition.leaves = [3, 5, 12].map(|leaf| (leaf, RangeDigest { count: 1, sum: 1 })).to_vec();
+            }
+        }
+        Some(reply)
+    });
+    leaves_per_request.dedup();
+    assert_eq!(leaves_per_request, [10]);
+}

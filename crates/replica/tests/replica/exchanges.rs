@@ -2,6 +2,7 @@
 //! requests.
 
 use bytes::Bytes;
+use gramme_api::digest_of;
 use gramme_object::{Content, Key, Object, Sibling, Timestamp};
 use gramme_quorum::ReplicaPosition;
 use gramme_ring::{NodeId, PartitionId};
@@ -199,16 +200,24 @@ fn exchange_times_out_and_ignores_late_replies() {
 #[test]
 fn exchange_compares_all_leaves_with_bounded_concurrency() {
     let mut harness = harness(3);
-    harness.step(Input::PeerUp(B));
     let partition = harness.partition();
+    let mut leaves = Vec::new();
+    // Leaves with equal rows separate the differing ones.
+    for nth in 0..20 {
+        let mut keys = (0..).map(|n| Key::new("default", "b", format!("x{n}")).expect("valid parts"));
+        let is_in_leaf =
+            |key: &Key| harness.partition_of(key) == partition && leaf_of(key, partition) == 2 * nth + 1;
+        let key = keys.find(is_in_leaf).expect("a key");
+        let (dot, stored) = large(nth.into(), 1);
+        let sum = digest_of(&key, &Object::decode(&stored).expect("an object")).0;
+        harness.receive_write(&key, (dot, stored));
+        leaves.extend([(2 * nth, DIFFERENT_DIGEST), (2 * nth + 1, RangeDigest { count: 1, sum })]);
+    }
+    harness.step(Input::PeerUp(B));
     let (_, id) = harness.wait_for_exchange();
     harness.reply_exchange(id, vec![(partition, DIFFERENT_DIGEST)]);
     let id = harness.last_id("Leaves");
-    let leaves = vec![PartitionLeaves {
-        partition,
-        disk_id: 0,
-        leaves: (0..20).map(|nth| (2 * nth, DIFFERENT_DIGEST)).collect(),
-    }];
+    let leaves = vec![PartitionLeaves { partition, disk_id: 0, leaves }];
     harness.sent.clear();
     harness.step(Input::Message { from: B, id, message: PeerMessage::LeavesReply(LeavesReply { leaves }) });
     let mut in_flight = Vec::new();
