@@ -7,6 +7,7 @@
 //! A get that skips an owner cannot repair it or measure its latency. A sample of gets therefore goes to all
 //! owners, as do the gets of an owner that has probably missed writes. The samples are also how an owner that
 //! was late gets chosen again.
+//! If only a distant owner can replace the late one, gets query all owners, and use the first replies.
 //!
 //! Almost all gets finish before their hedge is due, so a timer for each would only cause wakeups. A shard has
 //! one hedge timer instead. It is never canceled, and under load it fires once per hedge delay.
@@ -33,6 +34,9 @@ const MAX_HEDGE_DELAY_US: u64 = 500_000;
 /// The resolution at which latencies are compared, in microseconds. Owners that are about equally fast are
 /// chosen in the order of the preference list, which spreads the load.
 const LATENCY_STEP_US: u64 = 1_000;
+/// The round-trip time from which an owner in another zone is distant, in microseconds. Even a late reply from the local
+/// zone usually arrives earlier.
+const DISTANT_US: u64 = 2 * MIN_HEDGE_DELAY_US;
 /// One in this many gets goes to all owners. It is prime, so that a client that cycles through its keys is
 /// unlikely to have the same ones sampled each time.
 const SAMPLE_INTERVAL: u32 = 31;
@@ -97,12 +101,22 @@ impl Observed {
     }
 }
 
+/// The order in which gets choose owners. Lower is better.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Rank {
+    is_degraded: bool,
+    is_distant: bool,
+    /// Whether the node is degraded, or was late.
+    is_avoided: bool,
+    /// The node's latency and distance, in units of [`LATENCY_STEP_US`].
+    steps: u64,
+}
+
 /// An owner that a get may query first.
 #[derive(Clone, Copy, Debug)]
 struct Candidate {
     node: NodeId,
-    /// Whether the node is avoided, and its latency and distance in steps. Lower is better.
-    rank: (bool, u64),
+    rank: Rank,
     hedge_delay: u64,
     /// Whether the node is close enough to take part in a local get.
     is_near: bool,
@@ -184,16 +198,15 @@ impl ReadRouter {
         let local_zone = zone(local_id);
         self.candidates.clear();
         for node in owners {
-            let (is_usable, distance) = match node == local_id {
-                true => (store.check_eligible(partition).is_ok() && !store.is_overloaded(cx), 0),
-                false => (
-                    cluster.peers.is_eligible_for(node, partition, now),
-                    1 + u64::from(zone(node) != local_zone),
-                ),
+            let is_usable = match node == local_id {
+                true => store.check_eligible(partition).is_ok() && !store.is_overloaded(cx),
+                false => cluster.peers.is_eligible_for(node, partition, now),
             };
             if is_usable {
                 let observed = self.nodes.get(&node).copied().unwrap_or_default();
-                let steps = observed.latency.map_or(0, |(mean, _)| mean / LATENCY_STEP_US);
+                let mean_us = observed.latency.map_or(0, |(mean, _)| mean);
+                let is_in_other_zone = node != local_id && zone(node) != local_zone;
+                let distance = u64::from(node != local_id) + u64::from(is_in_other_zone);
                 // The local replica needs no network.
                 let is_degraded = cluster
                     .peers
@@ -202,10 +215,12 @@ impl ReadRouter {
                 needs_repair |= now < observed.repair_until && !is_degraded;
                 self.candidates.push(Candidate {
                     node,
-                    rank: (
-                        observed.is_avoided || is_degraded,
-                        if is_degraded { u64::MAX } else { steps + distance },
-                    ),
+                    rank: Rank {
+                        is_degraded,
+                        is_distant: is_in_other_zone && observed.fastest_us.unwrap_or(mean_us) >= DISTANT_US,
+                        is_avoided: observed.is_avoided || is_degraded,
+                        steps: if is_degraded { u64::MAX } else { mean_us / LATENCY_STEP_US + distance },
+                    },
                     hedge_delay: observed.hedge_delay(),
                     is_near: observed.fastest_us.is_some_and(|fastest| fastest < cx.limits.near_owner_us),
                 });
@@ -238,11 +253,14 @@ impl ReadRouter {
         let needs_repair = self.rank(local, partition, get.participants().filter(|node| get.is_owner(*node)));
         if !(self.count_get() || reads_all || needs_repair) {
             get.query_quorum_of(self.candidates.iter().map(|candidate| candidate.node));
+            if self.has_replacement_in_reserve(get) {
+                get.release_reserves();
+            }
         }
         let is_queried = |candidate: &&Candidate| get.participants().any(|node| node == candidate.node);
         let queried = || self.candidates.iter().filter(is_queried);
         // The local replica provides its values without a transfer.
-        let own = queried().find(|candidate| candidate.node == local_id && !candidate.rank.0);
+        let own = queried().find(|candidate| candidate.node == local_id && !candidate.rank.is_avoided);
         let value_source = own.or_else(|| queried().next()).map(|candidate| candidate.node);
         let hedge =
             Hedge::new(now, queried().map(|candidate| candidate.hedge_delay).max().unwrap_or(0), deadline);
@@ -251,6 +269,14 @@ impl ReadRouter {
             local.cx.timers.set_if_earlier(&mut self.timer, Some(hedge.due_at), Timer::Hedge);
         }
         ReadRoute { value_source, hedge }
+    }
+
+    /// Returns `true` if `get` queries an avoided owner because the next one is distant.
+    fn has_replacement_in_reserve(&self, get: &GetFsm) -> bool {
+        let is_queried = |candidate: &Candidate| get.participants().any(|node| node == candidate.node);
+        let mut candidates = self.candidates.iter();
+        candidates.any(|candidate| candidate.rank.is_avoided && is_queried(candidate))
+            && candidates.any(|later| !later.rank.is_avoided && !is_queried(later))
     }
 
     /// Decides whether the local replica serves `get`. If so, sets the hedge timer, and returns the owner that must
@@ -278,7 +304,8 @@ impl ReadRouter {
             self.next_local_sample = now + MIN_LOCAL_SAMPLE_GAP_US;
             return None;
         }
-        let suitable = || self.candidates.iter().filter(|candidate| candidate.is_near && !candidate.rank.0);
+        let suitable =
+            || self.candidates.iter().filter(|candidate| candidate.is_near && !candidate.rank.is_avoided);
         let own = suitable().find(|candidate| candidate.node == local_id)?;
         // Among equals, always choose the same peer, so that gets share requests. Each node prefers another one.
         let order = |candidate: &&Candidate| (candidate.rank, candidate.node.0.wrapping_sub(local_id.0));

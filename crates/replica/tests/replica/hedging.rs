@@ -78,6 +78,23 @@ fn frozen_owner_is_hedged_and_avoided_until_it_replies() {
 }
 
 #[test]
+fn late_owner_is_queried_together_with_distant_one() {
+    let mut harness = with_owners([C, LOCAL_ID, B]);
+    let reads = start_get(&mut harness);
+    assert_eq!(finish(&mut harness, &reads[1..]), [B]);
+    harness.now += 80_000;
+    reply(&mut harness, reads[0], ReplicaStatus::DoneSynced);
+    harness.now += u64::from(LIMITS.read_repair_window_ms) * 1_000;
+    start_get(&mut harness);
+    harness.now += MIN_HEDGE_DELAY_US;
+    harness.step(Input::Timer);
+    let reads = take_reads(&mut harness);
+    assert_eq!(finish(&mut harness, &reads), [C]);
+    assert_eq!(run_get(&mut harness), [C, B]);
+    assert_eq!(run_get(&mut harness), [B]);
+}
+
+#[test]
 fn gets_share_one_timer_but_not_its_time() {
     let mut harness = steady();
     run_get(&mut harness);
