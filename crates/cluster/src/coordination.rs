@@ -347,7 +347,7 @@ impl Coordination {
             let (claim, claimed_layout) = match link.peer_state().filter(|_| link.has_acked(cx, 0)) {
                 _ if path != Path::Direct || is_ignored => (Claim::Nothing, layout.id()),
                 Some(state) => (state.claim, state.layout),
-                None => (Claim::Everything, layout.id()),
+                None => (Claim::Failover, layout.id()),
             };
             let is_stuck =
                 has_lasted(&mut link.behind_since, claimed_layout < layout.id(), now, LAYOUT_TIMEOUT_US);

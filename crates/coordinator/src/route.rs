@@ -57,18 +57,13 @@ pub(crate) struct Ranking<'a> {
 impl<'a> Ranking<'a> {
     /// Ranks the owners for a put that entered the cluster at the node or native client `origin`.
     pub(crate) fn new(local: &ShardContext<'a>, origin: u64, partition: PartitionId, put: &Put) -> Self {
-        let is_routed = put.key.is_strict() || put.mutation.depends_on_value() && !planted!(NoRouting);
-        let scope = if is_routed { scope_of(local.cluster, &put.key) } else { CoordinatorScope::Any };
-        Self::of_key(local, origin, partition, &put.key, scope)
+        let needs_routing = put.key.is_strict() || put.mutation.depends_on_value() && !planted!(NoRouting);
+        let ranking = Self::of_key(local, origin, partition, &put.key);
+        Self { is_routed: ranking.is_routed && needs_routing, ..ranking }
     }
 
-    fn of_key(
-        local: &ShardContext<'a>,
-        origin: u64,
-        partition: PartitionId,
-        key: &Key,
-        scope: CoordinatorScope,
-    ) -> Self {
+    fn of_key(local: &ShardContext<'a>, origin: u64, partition: PartitionId, key: &Key) -> Self {
+        let scope = scope_of(local.cluster, key);
         let layout = local.cluster.map.layout();
         let local_id = local.cx.local_id();
         let entry = || layout.member(NodeId(origin)).or_else(|| layout.member(local_id));
@@ -141,7 +136,7 @@ impl<'a> Ranking<'a> {
                     || self.position(owner) < self.position(self.local_id)
             }
             // Each interruption of a bad link between sites causes such a claim, which must not stop the other site.
-            Claim::Failover => !self.is_remote(owner),
+            Claim::Failover => !self.is_remote(owner) || self.is_remote(self.local_id),
             Claim::Everything => true,
         }
     }
@@ -224,7 +219,7 @@ pub fn coordinator_shares(cluster: &ClusterState, local_id: NodeId) -> BTreeMap<
 /// Returns the preferred owner for the routed puts of `key` that come from `origin`, or `None` if none are routed.
 pub(crate) fn coordinator_of(local: &ShardContext<'_>, origin: u64, key: &Key) -> Option<NodeId> {
     let partition = local.cluster.map.hash_key(key.clone()).partition;
-    let ranking = Ranking::of_key(local, origin, partition, key, scope_of(local.cluster, key));
+    let ranking = Ranking::of_key(local, origin, partition, key);
     ranking.first(&[]).filter(|_| ranking.is_routed)
 }
 

@@ -548,6 +548,31 @@ fn failover_at_other_site_does_not_block_coordinator_of_zone() {
     assert_eq!(owner.route_increment(), LOCAL_ID);
 }
 
+#[test]
+fn unknown_claim_of_other_site_blocks_only_coordinator_of_cluster() {
+    let mut owner = ranked([LOCAL_ID, C, B]);
+    // C has not heard from this process.
+    owner.silent_peers.push(C);
+    owner.announced.get_mut(&C).expect("a state").version.process ^= 1;
+    owner.receive_state(C);
+    owner.start_increment();
+    owner.assert_waiting();
+    owner.set_coordinator(&crdt_key(), CoordinatorScope::Zone);
+    assert_eq!(owner.take_later_destination().0, LOCAL_ID);
+}
+
+#[test]
+fn forwarded_plain_put_stays_in_its_zone() {
+    let mut owner = ranked([C, LOCAL_ID, B]);
+    owner.set_coordinator(&crdt_key(), CoordinatorScope::Zone);
+    owner.put(1, client_put("v"));
+    owner.run_beside_peers(4, 0);
+    owner.sent.clear();
+    let key = owner.key.clone();
+    owner.put(2, ClientPut { key, ..client_put("v") });
+    assert_eq!(owner.take_destination().0, B);
+}
+
 /// Returns a node of a cluster of 40 that is connected to no peer. The last member is alone in its zone.
 fn in_large_cluster() -> Harness {
     let zone = |id| if id == 40 { "south" } else { "north" }.to_owned();
