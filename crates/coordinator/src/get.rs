@@ -26,7 +26,7 @@ use gramme_wire::peer::{self, KeyRange, Read, ReadReply, ReadReplyDecoder, Repai
 
 use crate::Coordinator;
 use crate::fallback::{assign_fallback, assign_fallbacks_for_unreachable, max_fallbacks};
-use crate::put::{COMPLETE_READ_BACKOFF_US, CurrentValue, PutEvent};
+use crate::put::{CurrentValue, PutEvent, Reader};
 use crate::range::{RangeEvent, ReplicaRows, rows_bytes};
 use crate::read_router::ReadRoute;
 use crate::table::{Entry, Request};
@@ -123,8 +123,8 @@ pub(crate) enum GetRequester {
     Client(ClientRequestId),
     /// A put that is waiting for a get, because it depends on the key's current value.
     PendingPut(RequestId),
-    /// A put that is waiting for a read from every owner.
-    CompleteRead(RequestId),
+    /// The user of a read from every owner.
+    CompleteRead(Reader),
     /// A range query that is waiting for a get to return the replicas' rows.
     Range(RequestId),
     /// A range query that is waiting for the get of one key on which the replicas disagree.
@@ -285,7 +285,10 @@ impl Coordinator {
         };
         match requester {
             GetRequester::PendingPut(put) => self.on_put(local, put, PutEvent::ReadCompleted(Err(error))),
-            GetRequester::CompleteRead(put) => self.on_put(local, put, PutEvent::CompleteReadEnded(None)),
+            GetRequester::CompleteRead(Reader::Put(put)) => {
+                self.on_put(local, put, PutEvent::CompleteReadEnded(None));
+            }
+            GetRequester::CompleteRead(Reader::Actor(_)) => {}
             GetRequester::Range(page) | GetRequester::Item(page) => {
                 self.on_range_event(local, page, Err(error));
             }
@@ -786,12 +789,10 @@ impl Coordinator {
                 let found = result.and_then(whole).map(|object| CurrentValue::new(object, &get.fsm));
                 self.on_put(local, put, PutEvent::ReadCompleted(found));
             }
-            GetRequester::CompleteRead(put) => {
+            GetRequester::CompleteRead(reader) => {
                 let found = result.and_then(whole).ok().map(|object| CurrentValue::new(object, &get.fsm));
-                if found.is_none() {
-                    self.next_complete_read_at = local.cx.now.monotonic + COMPLETE_READ_BACKOFF_US;
-                }
-                self.on_put(local, put, PutEvent::CompleteReadEnded(found));
+                let key = get.hashed_key.key.clone();
+                self.on_complete_read(local, reader, &key, found);
             }
             GetRequester::Client(request_id) => {
                 let found = result.and_then(|object| get.to_result(local, object));

@@ -38,7 +38,7 @@ use crate::index::PendingPage;
 use crate::key_read::KeyReads;
 use crate::list::PendingList;
 use crate::local_get::LocalGets;
-use crate::put::{PendingPut, PutEvent, PutQueues, ScriptLocks};
+use crate::put::{CompleteReads, PendingPut, PutEvent, PutQueues, ScriptLocks};
 use crate::range::PendingRange;
 use crate::read_router::ReadRouter;
 use crate::strict::{ProposalEvent, Proposals};
@@ -125,8 +125,7 @@ pub struct Coordinator {
     exports: RequestTable<PendingExport>,
     /// The earliest time at which the background throttle allows the next export response.
     next_export_at: Instant,
-    /// The earliest time at which a put may read from every owner to compact its key.
-    next_complete_read_at: Instant,
+    complete_reads: CompleteReads,
     dedup: DedupTable,
     /// The peers that requested this node's replication progress, each with the puts that must finish first.
     progress_waiters: Vec<(ReplyTo, BTreeSet<PutId>)>,

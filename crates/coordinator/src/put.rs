@@ -20,6 +20,7 @@
 
 mod apply;
 mod combine;
+mod compaction;
 mod layers;
 mod response;
 mod script;
@@ -49,8 +50,9 @@ use gramme_wire::peer::{
 };
 
 pub(crate) use self::apply::CurrentValue;
-use self::apply::{Applied, apply_mutation, can_read_completely, lacks_memory};
+use self::apply::{Applied, apply_mutation, lacks_memory};
 pub(crate) use self::combine::PutQueues;
+pub(crate) use self::compaction::{CompleteReads, Reader};
 use self::layers::Resend;
 use self::response::{build_result, send_outcome, should_shorten_context};
 pub(crate) use self::script::{Execution, ScriptLocks, execute};
@@ -68,10 +70,6 @@ use crate::{Coordinator, failed_at};
 const DEDUP_GRACE_US: u64 = 5_000_000;
 /// How long a put waits past its quorum to return a shorter causal context, in microseconds.
 const SHORT_CONTEXT_TIMEOUT_US: u64 = 100_000;
-/// How long a put waits for a read from every owner before it continues without it, in milliseconds.
-const COMPLETE_READ_TIMEOUT_MS: u32 = 500;
-/// How long no put waits for such a read after one has failed, in microseconds. A congested link degrades no owner.
-pub(crate) const COMPLETE_READ_BACKOFF_US: u64 = 60_000_000;
 
 /// An event that advances a put that has written nothing yet.
 pub(crate) enum PutEvent {
@@ -355,44 +353,49 @@ impl Coordinator {
         if lacks_memory(local, &self.memory, hashed_key, &draft.mutation) {
             return self.end_put(local, id, Exit::Failed(PutError::Overloaded));
         }
-        let exit = match apply_mutation(local, hashed_key, params, draft, scripts.take()) {
-            Ok(Applied::Changed(result, replies)) => {
-                let is_paced = !draft.current.as_ref().is_some_and(CurrentValue::has_small_writes);
-                let bytes = store_and_replicate(local, put, result, replies);
-                // A touch arrives without a value, but now holds the value in memory.
-                put.memory = self.memory.acquire(bytes);
-                if is_paced {
-                    self.put_queues.record_write(put.put_id, bytes);
+        let exit =
+            match apply_mutation(local, hashed_key, params, draft, scripts.take(), &self.complete_reads) {
+                Ok(Applied::Changed(result, replies)) => {
+                    let is_paced = !draft.current.as_ref().is_some_and(CurrentValue::has_small_writes);
+                    let bytes = store_and_replicate(local, put, result, replies);
+                    // A touch arrives without a value, but now holds the value in memory.
+                    put.memory = self.memory.acquire(bytes);
+                    if is_paced {
+                        self.put_queues.record_write(put.put_id, bytes);
+                    }
+                    return self.on_put_action(local, id, PutAction::Wait);
                 }
-                return self.on_put_action(local, id, PutAction::Wait);
-            }
-            Ok(Applied::NeedsCompleteRead) => {
-                *awaiting = Awaiting::CompleteRead;
-                return self.read_completely(local, id);
-            }
-            Ok(Applied::Deferred { write, had_versions }) => {
-                *awaiting = Awaiting::Scripts { had_versions };
-                let mutation = draft.mutation.clone();
-                match self.script_locks.run_scripts(
-                    local,
-                    &self.memory,
-                    id,
-                    hashed_key,
-                    mutation,
-                    deadline,
-                    *write,
-                ) {
-                    Ok(()) => return,
-                    Err(error) => Exit::Failed(error),
+                Ok(Applied::NeedsCompleteRead { deferred_for }) => {
+                    *awaiting = Awaiting::CompleteRead;
+                    return self.read_completely(
+                        local,
+                        id,
+                        deferred_for.map_or(Reader::Put(id), Reader::Actor),
+                    );
                 }
-            }
-            Ok(Applied::Unchanged(replies)) => Exit::Unchanged(replies),
-            Ok(Applied::Outdated) => Exit::Retry { rejection: None },
-            Err(PutError::DiskFull) if shares_ownership(local, hashed_key.partition) => {
-                Exit::Retry { rejection: Some(PutError::DiskFull) }
-            }
-            Err(error) => Exit::Failed(error),
-        };
+                Ok(Applied::Deferred { write, had_versions }) => {
+                    *awaiting = Awaiting::Scripts { had_versions };
+                    let mutation = draft.mutation.clone();
+                    match self.script_locks.run_scripts(
+                        local,
+                        &self.memory,
+                        id,
+                        hashed_key,
+                        mutation,
+                        deadline,
+                        *write,
+                    ) {
+                        Ok(()) => return,
+                        Err(error) => Exit::Failed(error),
+                    }
+                }
+                Ok(Applied::Unchanged(replies)) => Exit::Unchanged(replies),
+                Ok(Applied::Outdated) => Exit::Retry { rejection: None },
+                Err(PutError::DiskFull) if shares_ownership(local, hashed_key.partition) => {
+                    Exit::Retry { rejection: Some(PutError::DiskFull) }
+                }
+                Err(error) => Exit::Failed(error),
+            };
         self.end_put(local, id, exit);
     }
 
@@ -705,22 +708,6 @@ impl Coordinator {
         cluster.map.check_zones(put.options.zones)?;
         let quorum = QuorumSpec::new(put.options.w, properties.w).with_zones(put.options.zones);
         Ok((properties, quorum, requirements))
-    }
-
-    /// Starts a read from every owner, which lets a put compact the metadata of a CRDT key.
-    fn read_completely(&mut self, local: &mut ShardContext<'_>, id: RequestId) {
-        let Some(put) = self.puts.get(id) else { return debug_panic!("the put has ended") };
-        let is_due = local.cx.now.monotonic >= self.next_complete_read_at;
-        if !is_due || !can_read_completely(local, put.hashed_key.partition) {
-            return self.on_put(local, id, PutEvent::CompleteReadEnded(None));
-        }
-        let remaining_ms = put.remaining_ms(local.cx);
-        let timeout_ms = COMPLETE_READ_TIMEOUT_MS.min(remaining_ms / 4);
-        let r = Quorum::All;
-        let pr = Quorum::All;
-        let sloppy = Some(false);
-        let options = GetOptions { r, pr, timeout_ms, sloppy, ..GetOptions::default() };
-        self.start_get(local, GetRequester::CompleteRead(id), put.hashed_key.key.clone(), &options);
     }
 
     /// Handles a replica's reply to a put.

@@ -66,7 +66,9 @@ impl Replicas {
         let expiry = self.expiry.unwrap_or(Expiry::BucketDefault);
         let mutation = Mutation { expiry, ..Mutation::new(WriteOp::Commands(commands.to_vec())) };
         match self.objects[at].apply_commands(&mutation, command_context)? {
-            CommandOutcome::WantsCompleteRead => panic!("only `Freshness::Quorum` allows another read"),
+            CommandOutcome::WantsCompleteRead { .. } => {
+                panic!("only `Freshness::Quorum` allows another read")
+            }
             CommandOutcome::Unchanged(replies) => Ok(replies),
             CommandOutcome::Changed(result, replies) => {
                 self.objects[at] = Object::decode(&result.state.encode().into()).expect("decode object");

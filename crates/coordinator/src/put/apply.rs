@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use gramme_api::HashedKey;
+use gramme_api::{CoordinatorScope, HashedKey};
 use gramme_base::{debug_panic, planted};
 use gramme_cluster::{ClusterState, MAX_WRITE_DELAY_MS};
 use gramme_gossip::MemberState;
@@ -12,19 +12,19 @@ use gramme_object::{
 };
 use gramme_quorum::{GetFsm, PutError};
 use gramme_ring::{NodeId, PartitionId};
-use gramme_shard::ShardContext;
+use gramme_shard::{ShardContext, ShardStore};
 use gramme_step::StepContext;
 use gramme_vclock::Actor;
 use gramme_wire::peer::DiskPressure;
 
-use super::{Draft, Execution, PutParams, ScriptOutcome, execute};
+use super::{CompleteReads, Draft, Execution, PutParams, ScriptOutcome, execute};
 use crate::memory::InFlightMemory;
 use crate::route::is_preferred_owner;
 
 /// The result of the read that precedes a put.
 #[derive(Debug)]
 pub(crate) struct CurrentValue {
-    object: Object,
+    pub(super) object: Object,
     /// The number of owners that responded if all replies had the same versions, and 0 otherwise.
     agreeing_owners: u8,
 }
@@ -45,8 +45,11 @@ impl CurrentValue {
 pub(super) enum Applied {
     Changed(MutationResult, Replies),
     Unchanged(Replies),
-    /// A read from every owner would let the put compact the key's metadata.
-    NeedsCompleteRead,
+    /// A read from every owner would let the put compact the key's metadata. If the put must not wait for it, it is for
+    /// the later puts of the actor `deferred_for`.
+    NeedsCompleteRead {
+        deferred_for: Option<Actor>,
+    },
     /// The mutation must run on another thread, on the private copy `write`.
     Deferred {
         write: Box<CrdtWrite>,
@@ -56,12 +59,14 @@ pub(super) enum Applied {
     Outdated,
 }
 
-impl From<CommandOutcome> for Applied {
-    fn from(outcome: CommandOutcome) -> Self {
+impl Applied {
+    fn new(outcome: CommandOutcome, deferred_for: Option<Actor>) -> Self {
         match outcome {
             CommandOutcome::Changed(result, replies) => Self::Changed(result, replies),
             CommandOutcome::Unchanged(replies) => Self::Unchanged(replies),
-            CommandOutcome::WantsCompleteRead => Self::NeedsCompleteRead,
+            CommandOutcome::WantsCompleteRead { has_too_many_writers } => {
+                Self::NeedsCompleteRead { deferred_for: deferred_for.filter(|_| !has_too_many_writers) }
+            }
         }
     }
 }
@@ -86,22 +91,6 @@ pub(super) fn lacks_memory(
         siblings.filter_map(|(_, sibling)| Some(sibling.content.as_ref()?.as_bytes().len())).sum();
     stored > 2 * mutation.size() + (16 << 10)
         && (cached.object.collection_bytes() == 0 || memory.is_full(max_bytes / 2))
-}
-
-/// Returns `true` if a read from every owner is likely to succeed, and would include every acknowledged write
-/// of this node's earlier runs.
-///
-/// Fallbacks and former owners could hold such a write as well. They report whether they hold any data for the
-/// owners, and those reports were all received during this run.
-pub(super) fn can_read_completely(local: &ShardContext<'_>, partition: PartitionId) -> bool {
-    let cluster = local.cluster;
-    let local_id = local.cx.local_id();
-    let mut others = cluster.map.layout().other_owners(partition, local_id);
-    local.store.owns(partition)
-        && cluster.map.is_stable(partition)
-        && others.all(|owner| cluster.peers.is_responsive(owner))
-        && cluster.is_handoff_complete(local_id, local.cx.boot, partition)
-        && !local.has_pending_handoff(partition)
 }
 
 /// Returns the conditions for a patch, or `None` if an owner is low on disk space.
@@ -130,6 +119,29 @@ fn patch_policy(
     })
 }
 
+/// Returns the `stored` object merged with the result of the put's read, and the number of owners that are known to store
+/// exactly these versions.
+fn merge_current(
+    store: &ShardStore,
+    hashed_key: &HashedKey,
+    stored: &Arc<Object>,
+    draft: &Draft,
+) -> (Arc<Object>, u8) {
+    let mut object = Arc::clone(stored);
+    let mut copies = 0;
+    if let Some(CurrentValue { object: found, agreeing_owners }) =
+        draft.current.as_ref().filter(|_| !planted!(TrustLocalReplica))
+    {
+        // Another replica may still return a version that was superseded here.
+        let is_superseded = store.superseded_filter(hashed_key, stored, found);
+        Arc::make_mut(&mut object).merge(&found.filter_versions(|dot| !is_superseded(*dot)));
+        if object.versions().dots().eq(found.versions().dots()) {
+            copies = *agreeing_owners;
+        }
+    }
+    (object, copies)
+}
+
 /// Applies a put's mutation to the newest local state of its key, which must be loaded.
 pub(super) fn apply_mutation(
     local: &mut ShardContext<'_>,
@@ -137,6 +149,7 @@ pub(super) fn apply_mutation(
     params: &PutParams,
     draft: &mut Draft,
     scripts: Option<Box<ScriptOutcome>>,
+    complete_reads: &CompleteReads,
 ) -> Result<Applied, PutError> {
     let ShardContext { cx, cluster, store } = local;
     let Some(cached) = store.cached(hashed_key) else {
@@ -151,19 +164,7 @@ pub(super) fn apply_mutation(
         return Err(PutError::Overloaded);
     }
     let partition = hashed_key.partition;
-    // The number of owners that are known to store exactly the versions of `object`.
-    let mut object = Arc::clone(&stored);
-    let mut copies = 0;
-    if let Some(CurrentValue { object: found, agreeing_owners }) =
-        draft.current.as_ref().filter(|_| !planted!(TrustLocalReplica))
-    {
-        // Another replica may still return a version that was superseded here.
-        let is_superseded = store.superseded_filter(hashed_key, &stored, found);
-        Arc::make_mut(&mut object).merge(&found.filter_versions(|dot| !is_superseded(*dot)));
-        if object.versions().dots().eq(found.versions().dots()) {
-            copies = *agreeing_owners;
-        }
-    }
+    let (object, copies) = merge_current(store, hashed_key, &stored, draft);
     if let Freshness::Complete { is_unanimous } = &mut draft.freshness {
         *is_unanimous = copies > 0;
     }
@@ -176,18 +177,25 @@ pub(super) fn apply_mutation(
     if let Some(complete_at_ms) = params.options.backdate_to_ms {
         new_version.stamp = backdate(local, partition, &object, complete_at_ms, new_version.stamp);
     }
-    let Draft { mutation, freshness, .. } = draft;
+    let mutation = &draft.mutation;
+    let is_for_zone = params.properties.coordinator == CoordinatorScope::Zone;
+    let is_large = || object.collection_bytes() >= local.cx.limits.patch_base_bytes;
+    let deferred_for = (is_for_zone && is_large()).then_some(dot.actor);
+    let freshness = match draft.freshness {
+        Freshness::Quorum if is_for_zone => complete_reads.freshness(&hashed_key.key, &object, deferred_for),
+        known => known,
+    };
     let applied = if let Some(scripts) = scripts {
         match stored.can_commit(&scripts.outcome, dot.actor, scripts.had_versions) || planted!(NoScriptLock) {
-            true => Ok(object.commit(scripts.outcome, dot).into()),
+            true => Ok(Applied::new(object.commit(scripts.outcome, dot), deferred_for)),
             false => Ok(Applied::Outdated),
         }
     } else if hashed_key.key.is_crdt() {
         let context =
-            command_context(local, hashed_key, params, &object, copies, *freshness, time, new_version);
+            command_context(local, hashed_key, params, &object, copies, freshness, time, new_version);
         let had_versions = !stored.versions().is_empty();
         match execute(mutation, &local.cx.limits, || object.begin_write(mutation, context)) {
-            Ok(Execution::Done(outcome)) => Ok(object.commit(outcome, dot).into()),
+            Ok(Execution::Done(outcome)) => Ok(Applied::new(object.commit(outcome, dot), deferred_for)),
             Ok(Execution::Deferred(write)) => Ok(Applied::Deferred { write, had_versions }),
             Err(error) => Err(error),
         }

@@ -59,9 +59,11 @@ pub struct CommandContext {
 pub enum Freshness {
     /// The coordinator has not tried to read the key from every owner.
     Quorum,
+    /// As `Quorum`, but that read would wait for another site, so only a key with many writers asks for it.
+    LocalQuorum,
     /// The coordinator cannot read the key from every owner.
     Partial,
-    /// The coordinator has just read the key from every owner, and no other node held data for them. Its copy
+    /// The coordinator has read the key from every owner, and no other node held data for them. Its copy
     /// includes every write that was acknowledged before the read.
     Complete {
         /// Whether all owners had the same versions as the coordinator has now.
@@ -74,7 +76,10 @@ pub enum Freshness {
 pub enum CrdtOutcome<T = CrdtVersion> {
     /// The write could compact the metadata of earlier actors if the key were read from every owner. Apply it
     /// again with [`Freshness::Complete`] or [`Freshness::Partial`].
-    WantsCompleteRead,
+    WantsCompleteRead {
+        /// Whether the write would also remove idle writers, which only an actor's first write does.
+        has_too_many_writers: bool,
+    },
     /// The commands did not change the key.
     Unchanged(Replies),
     Changed(T, Replies),
@@ -223,8 +228,15 @@ impl CrdtWrite {
                 Ok(CrdtOutcome::Unchanged(replies))
             };
         }
-        if self.freshness == Freshness::Quorum && (self.has_too_many_writers || executor.wants_takeover) {
-            return Ok(CrdtOutcome::WantsCompleteRead);
+        let may_read = match self.freshness {
+            Freshness::Quorum => true,
+            Freshness::LocalQuorum => {
+                self.has_too_many_writers || executor.state.writers().len() > MAX_WRITERS
+            }
+            Freshness::Partial | Freshness::Complete { .. } => false,
+        };
+        if may_read && (self.has_too_many_writers || executor.wants_takeover) {
+            return Ok(CrdtOutcome::WantsCompleteRead { has_too_many_writers: self.has_too_many_writers });
         }
         let WriteOrigin { actor, timestamp } = executor.origin;
         let NewState { content, expires_at_ms, kept } =
@@ -399,7 +411,9 @@ impl Object {
     #[must_use]
     pub fn commit(&self, outcome: CrdtOutcome, dot: Dot) -> CommandOutcome {
         match outcome {
-            CrdtOutcome::WantsCompleteRead => CommandOutcome::WantsCompleteRead,
+            CrdtOutcome::WantsCompleteRead { has_too_many_writers } => {
+                CommandOutcome::WantsCompleteRead { has_too_many_writers }
+            }
             CrdtOutcome::Unchanged(replies) => CommandOutcome::Unchanged(replies),
             CrdtOutcome::Changed(CrdtVersion { actor, context, kept, sibling }, replies) => {
                 debug_assert_eq!(actor, dot.actor);

@@ -3,6 +3,7 @@
 mod bulk_copy;
 mod catch_up;
 mod clocks;
+mod compaction;
 mod contexts;
 mod copied_pages;
 mod degradation;

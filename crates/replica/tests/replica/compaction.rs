@@ -1,0 +1,111 @@
+//! Tests of when a put reads a key from every owner to combine the counts of this node's earlier runs.
+
+use bytes::Bytes;
+use gramme_api::CoordinatorScope;
+use gramme_object::{
+    Command, CommandContext, CommandOutcome, Freshness, Mutation, NewVersion, Object, TimeBounds, Timestamp,
+    WriteOp,
+};
+use gramme_step::{Input, RequestId};
+use gramme_vclock::{Actor, Dot};
+use gramme_wire::PeerMessage;
+use gramme_wire::peer::{ReadReply, ReplicaStatus};
+
+use crate::harness::*;
+
+/// The number of fields that make a hash a large collection.
+const MANY_FIELDS: u64 = 300;
+
+fn increment(field: u64) -> Command {
+    Command::Increment { field: Some(format!("field {field:04}").into()), by: 1 }
+}
+
+/// Returns `object` after an earlier run of this node has incremented its first `fields` with `dot`.
+fn after_earlier_write(object: &Object, dot: Dot, fields: u64) -> Object {
+    let now_ms = WALL_CLOCK_US / 1_000;
+    let context = CommandContext {
+        time: TimeBounds::exact(now_ms),
+        new_version: NewVersion { dot, stamp: Timestamp::from_millis(now_ms), random: 0 },
+        node: LOCAL_ID.0,
+        freshness: Freshness::Partial,
+        is_replicated: true,
+        stable_before_ms: 0,
+        ttl: 0,
+        ttl_start_ms: 0,
+        max_collection_bytes: 1 << 20,
+        max_string_bytes: 1 << 20,
+        patches: None,
+    };
+    let mutation = Mutation::new(WriteOp::Commands((0..fields).map(increment).collect()));
+    match object.apply_commands(&mutation, context) {
+        Ok(CommandOutcome::Changed(result, _)) => result.state,
+        other => panic!("{other:?}"),
+    }
+}
+
+/// Returns a node that has incremented all `fields` of a hash in each of its earlier `runs`.
+fn restarted(scope: CoordinatorScope, runs: u64, fields: u64) -> Harness {
+    let mut object = Object::new();
+    for run in 1..=runs {
+        object = after_earlier_write(&object, Dot::new(Actor(run), 1), fields);
+    }
+    let mut harness = with_owners([LOCAL_ID, B, C]);
+    harness.set_coordinator(&crdt_key(), scope);
+    harness.verify_startup();
+    harness.store_rows([(crdt_key(), Bytes::from(object.encode()))]);
+    // Until then, every read goes to all owners.
+    harness.now += u64::from(LIMITS.read_repair_window_ms) * 1_000;
+    harness
+}
+
+/// Returns the ID of the last read that went to the other site.
+fn remote_read(harness: &Harness) -> Option<RequestId> {
+    harness.sent.iter().rfind(|(to, _, message)| *to == C && message.name() == "Read").map(|(_, id, _)| *id)
+}
+
+/// Acknowledges a put's writes, and returns the size of the stored hash.
+fn finish_put(harness: &mut Harness) -> usize {
+    for (to, id, _) in harness.take_writes() {
+        harness.acknowledge(to, id, ReplicaStatus::DoneSynced);
+    }
+    harness.commit_all();
+    harness.take_response();
+    Object::decode(&harness.objects[&crdt_key()]).expect("an object").collection_bytes()
+}
+
+#[test]
+fn coordinator_of_zone_waits_for_other_site_only_if_key_has_too_many_writers() {
+    for fields in [1, MANY_FIELDS] {
+        for (scope, runs, waits) in [
+            (CoordinatorScope::Cluster, 1, true),
+            (CoordinatorScope::Zone, 1, false),
+            (CoordinatorScope::Zone, 15, false),
+            (CoordinatorScope::Zone, 16, true),
+        ] {
+            let mut harness = restarted(scope, runs, fields);
+            harness.put(1, commands(vec![increment(0)]));
+            assert_eq!(remote_read(&harness).is_some(), waits || fields == MANY_FIELDS);
+            assert_eq!(harness.take_writes().is_empty(), waits, "{scope:?}, {runs} runs, {fields} fields");
+        }
+    }
+}
+
+#[test]
+fn one_background_read_lets_later_puts_combine_counts() {
+    let mut harness = restarted(CoordinatorScope::Zone, 3, MANY_FIELDS);
+    harness.put(1, commands(vec![increment(0)]));
+    let id = remote_read(&harness).expect("a read");
+    let mut bytes = finish_put(&mut harness);
+    let replicated = harness.objects[&crdt_key()].clone();
+    for field in 1..5 {
+        let has_read = field >= 2;
+        for from in [B, C].into_iter().filter(|_| has_read) {
+            let reply = ReadReply::new(header(ReplicaStatus::DoneSynced), replicated.clone().into(), None);
+            harness.step(Input::Message { from, id, message: PeerMessage::ReadReply(reply) });
+        }
+        harness.put(1 + field, commands(vec![increment(field)]));
+        assert_eq!(remote_read(&harness), None);
+        let before = std::mem::replace(&mut bytes, finish_put(&mut harness));
+        assert_eq!(bytes < before, has_read, "field {field}: from {before} to {bytes} bytes");
+    }
+}
