@@ -42,7 +42,7 @@ pub(super) struct Comparison {
 #[derive(Clone, Copy, PartialEq)]
 enum Kind {
     Gramme,
-    Valkey,
+    Valkey { rewrites_log: bool },
     Kvrocks,
 }
 
@@ -61,7 +61,7 @@ impl Comparison {
         let all = [
             ("Gramme", Some(gramme), Kind::Gramme),
             ("other build", self.against.as_deref(), Kind::Gramme),
-            ("Valkey", self.valkey.as_deref(), Kind::Valkey),
+            ("Valkey", self.valkey.as_deref(), Kind::Valkey { rewrites_log: true }),
             ("Kvrocks", self.kvrocks.as_deref(), Kind::Kvrocks),
         ];
         let max_memory_mib = self.max_memory_mib;
@@ -77,6 +77,16 @@ impl Program<'_> {
         Self { max_memory_mib: Some(mib), ..self }
     }
 
+    /// Returns the same program without automatic rewrites of its append-only file, or `None` if it has none.
+    pub(super) fn without_log_rewrites(self) -> Option<Self> {
+        let kind = Kind::Valkey { rewrites_log: false };
+        (self.kind == Kind::Valkey { rewrites_log: true }).then_some(Self {
+            name: "Valkey, no log rewrites",
+            kind,
+            ..self
+        })
+    }
+
     /// Starts a new cluster of `nodes` processes, and waits until it accepts writes.
     pub(super) fn start(&self, nodes: usize) -> anyhow::Result<Cluster> {
         let processes = match self.kind {
@@ -88,8 +98,8 @@ impl Program<'_> {
                 dev.wait_until_ready()?;
                 Processes::Gramme(Box::new(dev))
             }
-            Kind::Valkey => {
-                let servers = RedisServers::start(text(self.path)?, nodes - 1, "always")?;
+            Kind::Valkey { rewrites_log } => {
+                let servers = RedisServers::start(text(self.path)?, nodes - 1, rewrites_log)?;
                 let servers = servers.with_context(|| format!("cannot run {}", self.path.display()))?;
                 // A replica reports no sync until it has written its first append-only file.
                 let first_write = format!("SET ready 1\nWAITAOF 1 {} 0", nodes - 1);
@@ -194,7 +204,7 @@ pub(super) struct RedisServers {
 
 impl RedisServers {
     /// Starts a primary and its replicas. Returns `None` if `program` is not installed.
-    pub(super) fn start(program: &str, replicas: usize, sync: &str) -> anyhow::Result<Option<Self>> {
+    pub(super) fn start(program: &str, replicas: usize, rewrites_log: bool) -> anyhow::Result<Option<Self>> {
         if !succeeds(program, &["--version"]) {
             return Ok(None);
         }
@@ -204,7 +214,10 @@ impl RedisServers {
             let directory = tempfile::tempdir()?;
             let mut command = Command::new(program);
             command.args(["--bind", "127.0.0.1", "--dir", text(directory.path())?, "--save", ""]);
-            command.args(["--appendonly", "yes", "--appendfsync", sync]);
+            command.args(["--appendonly", "yes", "--appendfsync", "always"]);
+            if !rewrites_log {
+                command.args(["--auto-aof-rewrite-percentage", "0"]);
+            }
             command.args(["--repl-diskless-sync-delay", "0", "--port"]);
             match at {
                 0 => command.arg(&first),

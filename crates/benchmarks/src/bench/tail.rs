@@ -40,6 +40,9 @@ struct Run {
 }
 
 pub(super) fn run(programs: &[Program<'_>], rounds: usize, seconds: u32) -> anyhow::Result<()> {
+    // Valkey stalls while it rewrites its log, which would hide its latency at other times.
+    let variants = programs.iter().filter_map(|program| program.without_log_rewrites());
+    let programs: Vec<_> = programs.iter().copied().chain(variants).collect();
     let mut runs: Vec<Vec<Run>> = programs.iter().map(|_| Vec::new()).collect();
     for round in 1..=rounds {
         for (program, runs) in programs.iter().zip(&mut runs) {
