@@ -64,8 +64,8 @@ impl Applied {
         match outcome {
             CommandOutcome::Changed(result, replies) => Self::Changed(result, replies),
             CommandOutcome::Unchanged(replies) => Self::Unchanged(replies),
-            CommandOutcome::WantsCompleteRead { has_too_many_writers } => {
-                Self::NeedsCompleteRead { deferred_for: deferred_for.filter(|_| !has_too_many_writers) }
+            CommandOutcome::WantsCompleteRead { is_overdue } => {
+                Self::NeedsCompleteRead { deferred_for: deferred_for.filter(|_| !is_overdue) }
             }
         }
     }

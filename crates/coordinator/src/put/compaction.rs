@@ -3,7 +3,7 @@
 //! Each restart adds a writer to a key, and a count to each counter, field or score that it increments. A put can remove
 //! them only after such a *complete read* (`docs/causality.md`). It normally waits for that read.
 //!
-//! With one coordinator per zone, the put would wait for another site. It does so only for a key with too many writers.
+//! With one coordinator per zone, the put would wait for another site. It does so only at too many writers or counts.
 //! Until then, a small key keeps its counts, and a large collection is read in the background. Earlier actors write nothing
 //! more, so that read serves all later puts of the same actor whose state includes its result.
 
@@ -110,7 +110,9 @@ impl Coordinator {
                 let timeout_ms = TIMEOUT_MS.min(put.remaining_ms(local.cx) / 4);
                 return self.start_get(local, requester, key, &from_all_owners(timeout_ms));
             }
-            if self.complete_reads.try_start(&key, now) {
+            // No client slows down for these reads, so they end well before puts lack memory.
+            let has_memory = !self.memory.is_full(local.cx.limits.in_flight_bytes / 16);
+            if has_memory && self.complete_reads.try_start(&key, now) {
                 self.start_get(local, requester, key, &from_all_owners(BACKGROUND_TIMEOUT_MS));
             }
         }

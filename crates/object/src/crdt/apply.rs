@@ -22,6 +22,8 @@ use crate::{
 
 /// The number of writers in a key's state from which a new writer tries to remove the idle ones.
 const MAX_WRITERS: usize = 16;
+/// The number of one node's earlier counts in a value at which combining them is worth a wait for another site.
+const MAX_EARLIER_COUNTS: usize = 8;
 /// The number of bytes that a fold processes in the time in which a command changes one member.
 const BYTES_PER_MEMBER: usize = 256;
 
@@ -59,7 +61,7 @@ pub struct CommandContext {
 pub enum Freshness {
     /// The coordinator has not tried to read the key from every owner.
     Quorum,
-    /// As `Quorum`, but that read would wait for another site, so only a key with many writers asks for it.
+    /// As `Quorum`, but that read would wait for another site, so only an overdue compaction asks for it.
     LocalQuorum,
     /// The coordinator cannot read the key from every owner.
     Partial,
@@ -77,8 +79,8 @@ pub enum CrdtOutcome<T = CrdtVersion> {
     /// The write could compact the metadata of earlier actors if the key were read from every owner. Apply it
     /// again with [`Freshness::Complete`] or [`Freshness::Partial`].
     WantsCompleteRead {
-        /// Whether the write would also remove idle writers, which only an actor's first write does.
-        has_too_many_writers: bool,
+        /// Whether the metadata is too large to leave that to a later write.
+        is_overdue: bool,
     },
     /// The commands did not change the key.
     Unchanged(Replies),
@@ -228,15 +230,14 @@ impl CrdtWrite {
                 Ok(CrdtOutcome::Unchanged(replies))
             };
         }
-        let may_read = match self.freshness {
-            Freshness::Quorum => true,
-            Freshness::LocalQuorum => {
-                self.has_too_many_writers || executor.state.writers().len() > MAX_WRITERS
-            }
+        let is_overdue = self.has_too_many_writers || executor.earlier_counts >= MAX_EARLIER_COUNTS;
+        let wants_read = match self.freshness {
+            Freshness::Quorum => is_overdue || executor.earlier_counts > 0,
+            Freshness::LocalQuorum => is_overdue,
             Freshness::Partial | Freshness::Complete { .. } => false,
         };
-        if may_read && (self.has_too_many_writers || executor.wants_takeover) {
-            return Ok(CrdtOutcome::WantsCompleteRead { has_too_many_writers: self.has_too_many_writers });
+        if wants_read {
+            return Ok(CrdtOutcome::WantsCompleteRead { is_overdue });
         }
         let WriteOrigin { actor, timestamp } = executor.origin;
         let NewState { content, expires_at_ms, kept } =
@@ -411,9 +412,7 @@ impl Object {
     #[must_use]
     pub fn commit(&self, outcome: CrdtOutcome, dot: Dot) -> CommandOutcome {
         match outcome {
-            CrdtOutcome::WantsCompleteRead { has_too_many_writers } => {
-                CommandOutcome::WantsCompleteRead { has_too_many_writers }
-            }
+            CrdtOutcome::WantsCompleteRead { is_overdue } => CommandOutcome::WantsCompleteRead { is_overdue },
             CrdtOutcome::Unchanged(replies) => CommandOutcome::Unchanged(replies),
             CrdtOutcome::Changed(CrdtVersion { actor, context, kept, sibling }, replies) => {
                 debug_assert_eq!(actor, dot.actor);

@@ -47,8 +47,8 @@ pub(crate) struct CommandExecutor {
     pub(crate) now: u64,
     /// Whether the state includes all acknowledged writes by this node's earlier actors.
     pub(crate) may_take_over: bool,
-    /// Whether a command found counts of this node's earlier actors, and could not take them over.
-    pub(crate) wants_takeover: bool,
+    /// The most counts of this node's earlier actors that a command has found in one value, and could not take over.
+    pub(crate) earlier_counts: usize,
     pub(crate) is_changed: bool,
     /// The size to which a command may grow a string, in bytes.
     pub(crate) max_string_bytes: usize,
@@ -57,7 +57,6 @@ pub(crate) struct CommandExecutor {
 impl CommandExecutor {
     pub(crate) const fn new(state: CrdtState, origin: WriteOrigin, now: u64) -> Self {
         let may_take_over = false;
-        let wants_takeover = false;
         let is_changed = false;
         Self {
             state,
@@ -67,7 +66,7 @@ impl CommandExecutor {
             ttl_start: now,
             now,
             may_take_over,
-            wants_takeover,
+            earlier_counts: 0,
             is_changed,
             max_string_bytes: limits::MAX_VALUE_BYTES,
         }
@@ -613,11 +612,10 @@ impl CommandExecutor {
         let earlier: Vec<Actor> =
             writers.map(|writer| writer.actor).filter(|other| *other != actor).collect();
         let elements = self.counter_mut(kind, field);
-        if !elements.iter().filter_map(Element::count_owner).any(|(writer, _)| earlier.contains(&writer)) {
-            return;
-        }
-        if !may_take_over {
-            self.wants_takeover = true;
+        let owners = elements.iter().filter_map(Element::count_owner);
+        let earlier_counts = owners.filter(|(writer, _)| earlier.contains(writer)).count();
+        if earlier_counts == 0 || !may_take_over {
+            self.earlier_counts = self.earlier_counts.max(earlier_counts);
             return;
         }
         let is_ours = |(writer, _): (Actor, u64)| writer == actor || earlier.contains(&writer);

@@ -1,10 +1,10 @@
 //! Tests of when a put reads a key from every owner to combine the counts of this node's earlier runs.
 
 use bytes::Bytes;
-use gramme_api::CoordinatorScope;
+use gramme_api::{ClientPut, CoordinatorScope};
 use gramme_object::{
-    Command, CommandContext, CommandOutcome, Freshness, Mutation, NewVersion, Object, TimeBounds, Timestamp,
-    WriteOp,
+    Command, CommandContext, CommandOutcome, Freshness, Key, Mutation, NewVersion, Object, TimeBounds,
+    Timestamp, WriteOp,
 };
 use gramme_step::{Input, RequestId};
 use gramme_vclock::{Actor, Dot};
@@ -74,12 +74,13 @@ fn finish_put(harness: &mut Harness) -> usize {
 }
 
 #[test]
-fn coordinator_of_zone_waits_for_other_site_only_if_key_has_too_many_writers() {
+fn coordinator_of_zone_waits_for_other_site_only_if_compaction_is_overdue() {
     for fields in [1, MANY_FIELDS] {
         for (scope, runs, waits) in [
             (CoordinatorScope::Cluster, 1, true),
             (CoordinatorScope::Zone, 1, false),
-            (CoordinatorScope::Zone, 15, false),
+            (CoordinatorScope::Zone, 7, false),
+            (CoordinatorScope::Zone, 8, true),
             (CoordinatorScope::Zone, 16, true),
         ] {
             let mut harness = restarted(scope, runs, fields);
@@ -108,4 +109,19 @@ fn one_background_read_lets_later_puts_combine_counts() {
         let before = std::mem::replace(&mut bytes, finish_put(&mut harness));
         assert_eq!(bytes < before, has_read, "field {field}: from {before} to {bytes} bytes");
     }
+}
+
+#[test]
+fn background_read_leaves_memory_to_clients() {
+    let mut harness = restarted(CoordinatorScope::Zone, 1, MANY_FIELDS);
+    let value = "v".repeat(LIMITS.in_flight_bytes as usize / 256);
+    for number in 0..17 {
+        let key = Key::new("default", "b", number.to_string()).expect("valid parts");
+        harness.put(10 + number, ClientPut { key, ..client_put(&value) });
+        harness.commit_all();
+    }
+    assert_eq!(harness.take_writes().len(), 2 * 17);
+    harness.put(1, commands(vec![increment(0)]));
+    assert_eq!(remote_read(&harness), None);
+    finish_put(&mut harness);
 }
