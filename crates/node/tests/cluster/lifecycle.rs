@@ -124,6 +124,27 @@ fn nodes_exit_with_dev_process() -> anyhow::Result<()> {
     wait_for("the nodes exit", || pids.iter().all(|&pid| has_exited(pid)))
 }
 
+#[test]
+fn dev_kill_does_not_signal_a_reused_process_id() -> anyhow::Result<()> {
+    supervise!();
+    let dev = TestCluster::dev(gramme(), 1)?;
+    let node = dev.node_pid(0);
+    let mut unrelated = Command::new("sleep").arg("600").spawn()?;
+    let description = std::fs::read_to_string(dev.cluster_json())?;
+    let outdated = description.replace(&format!("\"pid\": {node}"), &format!("\"pid\": {}", unrelated.id()));
+    ensure!(outdated != description);
+    std::fs::write(dev.cluster_json(), outdated)?;
+    let mut kill = Command::new(gramme());
+    kill.args(["dev", "kill", "n1", "--dir"]).arg(dev.cluster_json().with_file_name(""));
+    let first = kill.output()?;
+    let was_signaled = unrelated.try_wait()?.is_some();
+    unrelated.kill()?;
+    unrelated.wait()?;
+    ensure!(first.status.success() && has_exited(node) && !was_signaled, "{first:?}");
+    ensure!(kill.output()?.status.code() == Some(4), "the node is no longer running");
+    Ok(())
+}
+
 /// Checks that `gramme dev start` works while another node's directory is missing and after it is restored.
 ///
 /// The command must warn if the started node is the only one running, because that node is not

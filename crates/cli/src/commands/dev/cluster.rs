@@ -216,8 +216,7 @@ pub(super) fn pid(node: &NodeEntry) -> Option<Pid> {
     i32::try_from(node.pid).ok().and_then(Pid::from_raw)
 }
 
-/// Returns `true` if the process that `gramme dev` started for a node is gone. A node that no longer responds may
-/// still be writing to its directory.
-pub(super) fn has_exited(node: &NodeEntry) -> bool {
+/// Returns `true` if the process that `gramme dev` has just started for a node is gone.
+fn has_exited(node: &NodeEntry) -> bool {
     pid(node).is_none_or(|pid| test_kill_process(pid).is_err())
 }

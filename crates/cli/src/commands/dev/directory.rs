@@ -14,6 +14,10 @@ use crate::cluster_file::LOCK_FILE;
 /// outside the node's directory so that snapshots do not include it.
 pub(crate) const REQUEST_EXTENSION: &str = "asked";
 
+/// The extension of the files that ask `gramme dev` to kill a node. Only the parent of a process knows that its ID has not been
+/// reused. It removes the file after the node has exited.
+pub(crate) const KILL_EXTENSION: &str = "kill";
+
 /// The file that holds a new two-zone dev cluster's R and W until they are applied.
 pub(crate) const QUORUM_FILE: &str = "quorum";
 

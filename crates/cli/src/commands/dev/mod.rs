@@ -38,7 +38,7 @@ use gramme_object::BucketType;
 
 use crate::cli::{DevArgs, DevCommand, Endpoint};
 use crate::commands::get::write_stdout;
-use directory::{QUORUM_FILE, REQUEST_EXTENSION, log_tail, node_directories, write_address};
+use directory::{KILL_EXTENSION, QUORUM_FILE, REQUEST_EXTENSION, log_tail, node_directories, write_address};
 use topology::Topology;
 
 const DEFAULT_HTTP_PORT: u16 = 8098;
@@ -270,7 +270,9 @@ impl Drop for Nodes {
 impl NodeProcess {
     /// Spawns a node with `worker_threads` threads, or by default with its share of the CPU cores.
     fn start(directory: &Path, worker_threads: Option<u8>) -> anyhow::Result<Self> {
-        let _ = fs::remove_file(directory.with_extension(REQUEST_EXTENSION));
+        for extension in [REQUEST_EXTENSION, KILL_EXTENSION] {
+            let _ = fs::remove_file(directory.with_extension(extension));
+        }
         let path = directory.join("gramme.toml");
         let config = Config::load(&path, &[], |_| None)?;
         let id = certificates::node_id(&config)?;
@@ -383,6 +385,7 @@ async fn run_nodes(
         tokio::select! {
             () = &mut shutdown => break,
             () = tokio::time::sleep(POLL_INTERVAL) => {
+                kill_requested(&mut running.0)?;
                 report_exited(&mut running.0);
                 if handle_requests(directory, &mut running.0, worker_threads)? {
                     describe(&running.0)?;
@@ -548,6 +551,19 @@ fn handle_requests(
         is_changed = true;
     }
     Ok(is_changed)
+}
+
+/// Kills the nodes that `gramme dev kill` has named, unless they have exited.
+fn kill_requested(running: &mut [NodeProcess]) -> anyhow::Result<()> {
+    for node in running {
+        let request = node.entry.dir.with_extension(KILL_EXTENSION);
+        if request.exists() {
+            node.child.kill()?;
+            node.child.wait()?;
+            fs::remove_file(request)?;
+        }
+    }
+    Ok(())
 }
 
 /// Returns the command that runs this binary from the current directory.

@@ -20,12 +20,9 @@ use gramme_config::joining::token::JoinToken;
 use gramme_config::ports;
 use gramme_ring::NodeId;
 use rustix::fs::FlockOperation;
-use rustix::process::{Signal, kill_process};
 
-use super::cluster::{
-    COMMIT_TIMEOUT, DevCluster, NodeList, POLL_INTERVAL, START_TIMEOUT, has_exited, pid, wait_for,
-};
-use super::directory::{REQUEST_EXTENSION, lock, node_directories};
+use super::cluster::{COMMIT_TIMEOUT, DevCluster, NodeList, POLL_INTERVAL, START_TIMEOUT, wait_for};
+use super::directory::{KILL_EXTENSION, REQUEST_EXTENSION, lock, node_directories};
 use super::topology::is_valid_zone;
 use crate::cli::DevNode;
 use crate::cluster_file::ClusterFile;
@@ -153,15 +150,18 @@ pub(crate) fn kill(DevNode { node: name, dir }: &DevNode) -> anyhow::Result<()> 
     let dev = DevCluster::open(dir.as_deref())?;
     let node = dev.find(name)?;
     let _ = fs::remove_file(node.dir.with_extension(REQUEST_EXTENSION));
-    let pid = pid(node).context("cluster.json has no valid process ID for the node")?;
-    if !dev.is_responding(node) || kill_process(pid, Signal::KILL).is_err() {
-        return Err(exit_error(
-            REJECTED,
-            format!("{name} is not running, or was not started by `gramme dev`"),
-        ));
+    if !dev.is_responding(node) {
+        return Err(exit_error(REJECTED, format!("{name} is not running")));
+    }
+    let request = node.dir.with_extension(KILL_EXTENSION);
+    fs::write(&request, "").with_context(|| format!("cannot create {}", request.display()))?;
+    wait_for("the node to exit", START_TIMEOUT, || (!request.exists()).then_some(()))?;
+    if dev.is_responding(node) {
+        let message =
+            format!("{name} was not started by `gramme dev`, and keeps running; stop its process yourself");
+        return Err(exit_error(REJECTED, message));
     }
     record_change();
-    wait_for("the node to exit", START_TIMEOUT, || has_exited(node).then_some(()))?;
     write_stdout(format!("{name} has stopped; restart it with `gramme dev start {name}`\n").as_bytes())
 }
 
