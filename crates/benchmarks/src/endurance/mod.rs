@@ -193,7 +193,12 @@ fn start_cluster(
 ) -> anyhow::Result<TestCluster> {
     let threads = (std::thread::available_parallelism()?.get() / 3).max(1);
     let builder = match sites {
-        1 => TestCluster::builder(3).zones(&["a", "b", "c"]),
+        // The library for disk faults adds several system calls to each read, and only these events need it.
+        1 => TestCluster::builder(3)
+            .zones(&["a", "b", "c"])
+            .variable("LD_PRELOAD", &format!("{} {}", text(&host.library), text(&shim.library)))
+            .variable(SWITCH_ENV, &text(&shim.switch))
+            .variable(MONOTONIC_ENV, "1"),
         _ => TestCluster::builder(4).proxy().layout(sites::layout()?),
     };
     builder
@@ -201,9 +206,6 @@ fn start_cluster(
         .directory(directory)
         .setting("max_memory_mib", MEMORY_MIB)
         .setting("worker_threads", threads)
-        .variable("LD_PRELOAD", &format!("{} {}", text(&host.library), text(&shim.library)))
-        .variable(SWITCH_ENV, &text(&shim.switch))
-        .variable(MONOTONIC_ENV, "1")
         .start()
 }
 
