@@ -274,7 +274,7 @@ impl ClusterState {
                 reporters.entry(link.node).or_default().push(member);
             }
         }
-        for (node, reporters) in reporters {
+        for &node in reporters.keys() {
             if self.map.layout().member(node).is_some_and(|member| self.is_cause(member, &reporters)) {
                 degraded.insert(node, Degradation::Network);
             }
@@ -285,18 +285,32 @@ impl ClusterState {
         self.peers.set_degraded(degraded);
     }
 
-    /// Returns `true` if `member` itself, and not a link between sites, explains the slow links of the `reporters`.
-    fn is_cause(&self, member: &Member, reporters: &[&Member]) -> bool {
+    /// Returns `true` if `member` itself, and not a link between sites, explains the slow links to it. `reporters_of` has the
+    /// members that name each node.
+    fn is_cause(&self, member: &Member, reporters_of: &BTreeMap<NodeId, Vec<&Member>>) -> bool {
         let members = self.map.members();
+        let reporters = &reporters_of[&member.id];
         if 2 * reporters.len() < members.len() {
             return false;
         }
         let is_neighbor = |other: &Member| other.id != member.id && other.zone == member.zone;
-        if members.iter().any(is_neighbor) {
-            return reporters.iter().any(|reporter| is_neighbor(reporter));
+        if !members.iter().any(is_neighbor) {
+            // The only node of a zone cannot be told apart from the zone's uplink. A site must keep its own coordinator.
+            return reporters.windows(2).any(|pair| pair[0].zone != pair[1].zone)
+                && !self.buckets.has_zone_coordinators();
         }
-        // The only node of a zone cannot be told apart from the zone's uplink. A site must keep its own coordinator.
-        reporters.windows(2).any(|pair| pair[0].zone != pair[1].zone) && !self.buckets.has_zone_coordinators()
+        // A busy machine can delay probes within a site while the link to another site is bad. That link explains the reports
+        // from other zones if they also name a neighbor, unless that neighbor is slow or down for its own zone too.
+        let is_named_from_afar = |neighbor: &Member| {
+            reporters_of.get(&neighbor.id).is_some_and(|others| {
+                others.iter().any(|other| other.zone != member.zone)
+                    && !others.iter().any(|other| is_neighbor(other))
+            })
+        };
+        let has_bad_uplink = members.iter().any(|other| is_neighbor(other) && is_named_from_afar(other))
+            && self.buckets.has_zone_coordinators();
+        let neighbors = reporters.iter().filter(|reporter| is_neighbor(reporter)).count();
+        if has_bad_uplink { 2 * neighbors >= members.len() } else { neighbors > 0 }
     }
 }
 

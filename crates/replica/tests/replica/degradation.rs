@@ -4,7 +4,7 @@ use gramme_api::CoordinatorScope;
 use gramme_ring::{Member, NodeId, PlanRequest, plan};
 use gramme_step::{Input, StoredState};
 use gramme_wire::PeerMessage;
-use gramme_wire::peer::{Degradation, Heartbeat, LatencyReport, SlowLink};
+use gramme_wire::peer::{CoordinationState, Degradation, Heartbeat, LatencyReport, Phase, SlowLink};
 
 use crate::harness::*;
 use crate::peers::SECOND;
@@ -20,6 +20,14 @@ impl Harness {
             node,
             LatencyReport { disk: Some(Degradation::DiskReads), ..LatencyReport::default() },
         );
+    }
+
+    /// Degrades `node`, which then announces its new phase.
+    pub(crate) fn degrade_coordinator(&mut self, node: NodeId) {
+        self.degrade_peer(node);
+        self.peer_states
+            .insert(node, CoordinationState { phase: Phase::Degraded, ..CoordinationState::default() });
+        self.receive_state(node);
     }
 
     /// Lets `seconds` pass in which all peers are alive and report disk operations of `latency_us`.
@@ -174,6 +182,35 @@ fn only_node_of_site_keeps_coordinating_behind_slow_uplink() {
         harness.receive_report(reporter, slow_link(LOCAL_ID, harness.replica.process()));
     }
     assert_eq!(harness.replica.stats().degraded, 0);
+}
+
+#[test]
+fn bad_link_between_sites_does_not_confirm_delay_within_site() {
+    for (zones, name_local, name_neighbor, is_degraded) in [
+        ("aabb", &[2, 3][..], &[][..], true),
+        ("aabb", &[2, 3], &[4], false),
+        ("aabb", &[2, 3, 4], &[3, 4], false),
+        // The neighbor is down.
+        ("aaabbb", &[3, 4, 5, 6], &[3, 4, 5, 6], true),
+        ("aaaa", &[3, 4], &[3], true),
+    ] {
+        let mut harness = in_zones(zones);
+        harness.set_coordinator(&crdt_key(), CoordinatorScope::Zone);
+        let local = SlowLink { node: LOCAL_ID, process: harness.replica.process() };
+        let neighbor = SlowLink { node: B, process: default_heartbeat().process };
+        for reporter in 2..=harness.nodes {
+            let mut slow_links = Vec::new();
+            slow_links.extend(name_local.contains(&reporter).then_some(local));
+            slow_links.extend(name_neighbor.contains(&reporter).then_some(neighbor));
+            harness
+                .receive_report(NodeId(reporter), LatencyReport { slow_links, ..LatencyReport::default() });
+        }
+        assert_eq!(
+            harness.replica.stats().degraded == 1,
+            is_degraded,
+            "{zones}, {name_local:?}, {name_neighbor:?}"
+        );
+    }
 }
 
 #[test]

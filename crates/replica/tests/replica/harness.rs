@@ -27,6 +27,7 @@ use gramme_wire::peer::{
 pub(crate) const LOCAL_ID: NodeId = NodeId(1);
 pub(crate) const B: NodeId = NodeId(2);
 pub(crate) const C: NodeId = NodeId(3);
+pub(crate) const D: NodeId = NodeId(4);
 pub(crate) const WALL_CLOCK_US: u64 = 1_700_000_000_000_000;
 
 /// A replica under test, with an in-memory disk that commits only when the test requests it.
@@ -138,6 +139,24 @@ pub(crate) fn with_owners(owners: [NodeId; 3]) -> Harness {
     let mut harness = start_with_layout(layout, StoredState::default());
     harness.verify_startup();
     harness.connect();
+    harness
+}
+
+/// Returns a connected node of two sites with zone coordinators, N = 4 and R = 2. The node shares its site with B.
+pub(crate) fn at_two_sites(w: u8) -> Harness {
+    let members =
+        [(LOCAL_ID, "a"), (B, "a"), (C, "b"), (D, "b")].map(|(id, zone)| Member::new(id).with_zone(zone));
+    let layout = Layout::new(1, 3, 4, members.to_vec(), &[0, 1, 2, 3].repeat(8)).expect("a valid layout");
+    let mut harness = start_with_layout(layout, StoredState::default());
+    harness.verify_startup();
+    harness.connect();
+    let patch = PropertiesPatch {
+        r: Some(Quorum::Count(2)),
+        w: Some(Quorum::Count(w)),
+        coordinator: Some(CoordinatorScope::Zone),
+        ..PropertiesPatch::default()
+    };
+    harness.set_properties(&key(), patch);
     harness
 }
 
