@@ -29,6 +29,7 @@ use crate::fallback::{assign_fallback, assign_fallbacks_for_unreachable, max_fal
 use crate::put::{CurrentValue, PutEvent, Reader};
 use crate::range::{RangeEvent, ReplicaRows, rows_bytes};
 use crate::read_router::ReadRoute;
+use crate::site::{is_usable_at_site, needs_site_owner, site_wait_end};
 use crate::table::{Entry, Request};
 
 /// The time to live of a read repair message, in microseconds.
@@ -100,6 +101,7 @@ pub(crate) struct CheckedGet {
     zones: u8,
     sloppy: bool,
     read_all: bool,
+    needs_site_owner: bool,
     session: Context,
 }
 
@@ -147,6 +149,8 @@ pub(crate) struct PendingGet {
     sloppy: bool,
     /// Whether the get must query all replicas from the start.
     read_all: bool,
+    /// The time until which the get waits for an owner at this site, if it [needs one](needs_site_owner).
+    site_wait_end: Option<Instant>,
     route: ReadRoute,
     /// Whether the get has also queried the fallback nodes that may hold hints.
     includes_fallbacks: bool,
@@ -305,7 +309,17 @@ impl Coordinator {
         get: CheckedGet,
     ) {
         let CheckedGet {
-            hashed_key, projection, deadline, allow_mult, r, pr, sloppy, read_all, session, ..
+            hashed_key,
+            projection,
+            deadline,
+            allow_mult,
+            r,
+            pr,
+            sloppy,
+            read_all,
+            needs_site_owner,
+            session,
+            ..
         } = get;
         let mut fsm = new_get_fsm(local.cluster, hashed_key.partition, r, pr);
         fsm.set_projection(projection);
@@ -321,6 +335,7 @@ impl Coordinator {
             sloppy,
             // These requesters have already found that the replicas disagree.
             read_all: read_all || matches!(requester, GetRequester::Item(_) | GetRequester::Listing(_)),
+            site_wait_end: needs_site_owner.then(|| site_wait_end(local.cx.now.monotonic, deadline)),
             route: ReadRoute::default(),
             includes_fallbacks,
             backoff_us,
@@ -343,6 +358,11 @@ impl Coordinator {
             assign_fallbacks_for_unreachable(local, get.hashed_key.partition, &mut get.fsm, None);
         }
         let partition = get.hashed_key.partition;
+        if let Some(end) = get.site_wait_end {
+            self.read_router.set_timer(local.cx, end);
+            let owners = local.cluster.map.read_owners(partition);
+            get.fsm.await_one_of(owners.filter(|owner| is_usable_at_site(local, *owner)).collect());
+        }
         let read_all = get.read_all;
         let deadline = get.deadline();
         get.route = self.read_router.route(local, partition, &mut get.fsm, read_all, deadline);
@@ -370,6 +390,8 @@ impl Coordinator {
             self.read_from_reserves(local, id);
         }
         self.hedge_local_gets(local);
+        self.end_site_waits_of_gets(local);
+        self.end_site_waits_of_rounds(local);
     }
 
     /// Performs the next action of a get's state machine after a reply, failure or timeout.
@@ -546,6 +568,20 @@ impl Coordinator {
             }
         }
         self.abandon_queries(local, node);
+        self.end_site_waits_of_gets(local);
+    }
+
+    /// Lets gets continue without the owners at this site that have become unusable, or have not replied in time.
+    pub(crate) fn end_site_waits_of_gets(&mut self, local: &mut ShardContext<'_>) {
+        for id in self.gets.ids_where(|get| get.fsm.is_awaiting_owner()) {
+            let Some(get) = self.gets.get_mut(id) else { continue };
+            let end = get.site_wait_end.filter(|end| local.cx.now.monotonic < *end);
+            if let Some(end) = end {
+                self.read_router.set_timer(local.cx, end);
+            }
+            let action = get.fsm.retain_awaited(|owner| end.is_some() && is_usable_at_site(local, owner));
+            self.on_get(local, id, action);
+        }
     }
 
     /// Fails the follow-up queries pending at `node`, so that the gets can query other replicas.
@@ -562,10 +598,10 @@ impl Coordinator {
         key: Key,
         options: &GetOptions,
     ) -> Result<CheckedGet, GetError> {
-        let Some(BucketProperties { r, pr, allow_mult, sloppy, read_all, .. }) = cluster.properties(&key)
-        else {
+        let Some(properties) = cluster.properties(&key) else {
             return Err(GetError::UnknownType(key.bucket_type().to_owned()));
         };
+        let BucketProperties { r, pr, allow_mult, sloppy, read_all, .. } = properties;
         options.r.resolve_positive(cluster.map.replication_factor(), r)?;
         cluster.map.check_zones(options.zones)?;
         let r = QuorumSpec::new(options.r, r).with_zones(options.zones);
@@ -585,6 +621,7 @@ impl Coordinator {
             zones: options.zones,
             sloppy: options.sloppy.unwrap_or(sloppy),
             read_all,
+            needs_site_owner: needs_site_owner(&properties, options.r, cluster.map.replication_factor()),
         })
     }
 

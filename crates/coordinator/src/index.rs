@@ -22,7 +22,7 @@ use gramme_object::Key;
 use gramme_quorum::{GetError, GetOptions, Quorum, QuorumNotMet, ReplicaError, ReplicaSet};
 use gramme_ring::{KeyHash, NodeId};
 use gramme_shard::{ShardContext, to_replica_error};
-use gramme_step::{Candidate, ClientRequestId, Input, RequestId, StepContext, Timer, Verdict};
+use gramme_step::{Candidate, ClientRequestId, Input, Instant, RequestId, StepContext, Timer, Verdict};
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{ReplicaStatus, ScanIndex, ScanIndexReply};
 
@@ -30,6 +30,7 @@ use crate::Coordinator;
 use crate::key_read::KeyReader;
 use crate::list::bucket_read_quorum;
 use crate::round::Round;
+use crate::site::{is_usable_at_site, needs_site_owner, site_wait_end};
 use crate::table::Request;
 
 /// The maximum number of candidates of one query that are being read, or wait for an earlier one.
@@ -52,6 +53,8 @@ pub(crate) struct PendingPage {
     /// The query's conditions, which its candidates share.
     conditions: Arc<[Condition]>,
     r: Quorum,
+    /// The time until which rounds wait for an owner at this site, if they [need one](needs_site_owner).
+    site_wait_end: Option<Instant>,
     /// The hash of the key group, if the index is per group.
     group: Option<KeyHash>,
     /// The rows that no round has covered yet.
@@ -98,7 +101,12 @@ struct CandidateRow {
 }
 
 impl PendingPage {
-    fn new(cluster: &ClusterState, request_id: ClientRequestId, query: Query) -> Result<Self, GetError> {
+    fn new(
+        cluster: &ClusterState,
+        request_id: ClientRequestId,
+        query: Query,
+        site_wait_end: Instant,
+    ) -> Result<Self, GetError> {
         let name = &query.index;
         let r = bucket_read_quorum(cluster, &name.bucket_type, Some(&name.bucket));
         let r = r.ok_or_else(|| GetError::UnknownType(name.bucket_type.clone()))?;
@@ -112,11 +120,16 @@ impl PendingPage {
             error => GetError::InvalidQuery(error.to_string()),
         })?;
         let group = query.group.as_ref().and_then(|group| name.key(group).ok());
+        let replicas = cluster.map.replication_factor();
+        let properties = cluster.buckets.get(&name.bucket_type, &name.bucket);
+        let needs_site_owner =
+            properties.is_some_and(|properties| needs_site_owner(&properties, r, replicas));
         Ok(Self {
             request_id,
             index,
             conditions: query.conditions.as_slice().into(),
             r,
+            site_wait_end: needs_site_owner.then_some(site_wait_end),
             group: group.map(|group| cluster.map.hash_key(group).hash),
             range,
             stage: Stage::Collecting { round: Round::new(&[]), checked: 0 },
@@ -171,11 +184,15 @@ impl PendingPage {
     }
 
     /// Moves on to the candidates if every partition has a quorum. Returns `false` if the round must wait for more replies.
-    fn try_end_round(&mut self, cluster: &ClusterState) -> Result<bool, GetError> {
+    fn try_end_round(&mut self, local: &ShardContext<'_>) -> Result<bool, GetError> {
+        let cluster = local.cluster;
         while let Stage::Collecting { round, checked } = &self.stage
             && let Some(owners) = self.owner_set(cluster, *checked)
         {
-            if !round.has_quorum(&owners, |_| None).map_err(unavailable)? {
+            let at_site = owners.owners.iter().copied().filter(|owner| is_usable_at_site(local, *owner));
+            if !round.has_quorum(&owners, |_| None).map_err(unavailable)?
+                || self.site_wait_end.is_some() && round.awaits_first_of(at_site)
+            {
                 return Ok(false);
             }
             if let Stage::Collecting { checked, .. } = &mut self.stage {
@@ -274,13 +291,17 @@ impl Coordinator {
         query: Query,
     ) {
         let deadline = local.cx.deadline_after(query.timeout_ms);
-        let response = match PendingPage::new(local.cluster, request_id, query) {
+        let site_wait_end = site_wait_end(local.cx.now.monotonic, deadline);
+        let response = match PendingPage::new(local.cluster, request_id, query, site_wait_end) {
             Ok(_) if self.is_overloaded(local.cx) => {
                 local.cx.stats.requests_overloaded += 1;
                 Err(GetError::Overloaded)
             }
             Ok(page) if page.range.is_empty() => Ok(IndexResult { items: Vec::new(), next: None }),
             Ok(page) => {
+                if let Some(end) = page.site_wait_end {
+                    self.read_router.set_timer(local.cx, end);
+                }
                 let id = self.index_queries.insert(local.cx, deadline, self.memory.acquire(0), page).id();
                 return self.start_round(local, id);
             }
@@ -308,6 +329,21 @@ impl Coordinator {
     pub(crate) fn restart_index_rounds(&mut self, local: &mut ShardContext<'_>) {
         for id in self.index_queries.ids_where(|page| matches!(page.stage, Stage::Collecting { .. })) {
             self.start_round(local, id);
+        }
+    }
+
+    /// Lets rounds end without the owners at this site that have become unusable, or have not replied in time.
+    pub(crate) fn end_site_waits_of_rounds(&mut self, local: &mut ShardContext<'_>) {
+        let now = local.cx.now.monotonic;
+        for id in self.index_queries.ids_where(|page| page.site_wait_end.is_some()) {
+            let Some(page) = self.index_queries.get_mut(id) else { continue };
+            page.site_wait_end.take_if(|end| *end <= now);
+            if let Some(end) = page.site_wait_end {
+                self.read_router.set_timer(local.cx, end);
+            }
+            if matches!(page.stage, Stage::Collecting { .. }) {
+                self.advance_index_query(local, id);
+            }
         }
     }
 
@@ -353,7 +389,7 @@ impl Coordinator {
         let Some(page) = self.index_queries.get_mut(id) else {
             return debug_panic!("the query has ended");
         };
-        match page.try_end_round(local.cluster) {
+        match page.try_end_round(local) {
             Ok(true) => {}
             Ok(false) => return,
             Err(error) => return self.complete_index_query(local.cx, id, Err(error)),

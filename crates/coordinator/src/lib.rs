@@ -17,6 +17,7 @@ mod range;
 mod read_router;
 mod round;
 mod route;
+mod site;
 mod strict;
 mod table;
 mod watch;
@@ -303,13 +304,8 @@ impl Coordinator {
                 Kind::LocalGet => self.convert_gets_awaiting(local, node),
                 Kind::Put => self.on_put_peer_suspect(local, node),
                 Kind::Proposal => self.reroute_strict_reads(local, node),
-                Kind::Forward
-                | Kind::List
-                | Kind::Index
-                | Kind::Export
-                | Kind::Explain
-                | Kind::Query
-                | Kind::Digests => {}
+                Kind::Index => self.end_site_waits_of_rounds(local),
+                Kind::Forward | Kind::List | Kind::Export | Kind::Explain | Kind::Query | Kind::Digests => {}
             }
         }
     }
@@ -326,13 +322,13 @@ impl Coordinator {
                         self.try_end_export_round(local, id);
                     }
                 }
-                Kind::Get
-                | Kind::LocalGet
+                Kind::Get => self.end_site_waits_of_gets(local),
+                Kind::Index => self.end_site_waits_of_rounds(local),
+                Kind::LocalGet
                 | Kind::Put
                 | Kind::Proposal
                 | Kind::Forward
                 | Kind::List
-                | Kind::Index
                 | Kind::Explain
                 | Kind::Query
                 | Kind::Digests => {}

@@ -7,7 +7,10 @@
 //! A get that skips an owner cannot repair it or measure its latency. A sample of gets therefore goes to all
 //! owners, as do the gets of an owner that has probably missed writes. The samples are also how an owner that
 //! was late gets chosen again.
-//! If only a distant owner can replace the late one, gets query all owners, and use the first replies.
+//!
+//! The link to a distant owner is slow, and may be congested. A hedge to such an owner waits for as long as its reply would take,
+//! and gets do not query it only to repair it. If only a distant owner can replace a late or degraded one, gets query all
+//! owners, and use the first replies.
 //!
 //! Almost all gets finish before their hedge is due, so a timer for each would only cause wakeups. A shard has
 //! one hedge timer instead. It is never canceled, and under load it fires once per hedge delay.
@@ -104,8 +107,8 @@ impl Observed {
 /// The order in which gets choose owners. Lower is better.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Rank {
-    is_degraded: bool,
     is_distant: bool,
+    is_degraded: bool,
     /// Whether the node is degraded, or was late.
     is_avoided: bool,
     /// The node's latency and distance, in units of [`LATENCY_STEP_US`].
@@ -118,6 +121,8 @@ struct Candidate {
     node: NodeId,
     rank: Rank,
     hedge_delay: u64,
+    /// The shortest delay of a hedge to this node, in microseconds.
+    distance_us: u64,
     /// Whether the node is close enough to take part in a local get.
     is_near: bool,
 }
@@ -182,8 +187,8 @@ pub(crate) struct ReadRouter {
 }
 
 impl ReadRouter {
-    /// Sorts the usable `owners` of `partition` into `self.candidates`, best first. Returns `true` if one of them has
-    /// probably missed writes.
+    /// Sorts the usable `owners` of `partition` into `self.candidates`, best first. Returns `true` if gets should repair
+    /// one of them.
     fn rank(
         &mut self,
         local: &ShardContext<'_>,
@@ -212,16 +217,19 @@ impl ReadRouter {
                     .peers
                     .degradation(node)
                     .is_some_and(|cause| node != local_id || cause != Degradation::Network);
-                needs_repair |= now < observed.repair_until && !is_degraded;
+                let round_trip_us = observed.fastest_us.unwrap_or(mean_us).min(MAX_HEDGE_DELAY_US);
+                let is_distant = is_in_other_zone && round_trip_us >= DISTANT_US;
+                needs_repair |= now < observed.repair_until && !is_degraded && !is_distant;
                 self.candidates.push(Candidate {
                     node,
                     rank: Rank {
+                        is_distant,
                         is_degraded,
-                        is_distant: is_in_other_zone && observed.fastest_us.unwrap_or(mean_us) >= DISTANT_US,
                         is_avoided: observed.is_avoided || is_degraded,
                         steps: if is_degraded { u64::MAX } else { mean_us / LATENCY_STEP_US + distance },
                     },
                     hedge_delay: observed.hedge_delay(),
+                    distance_us: if is_distant { round_trip_us } else { 0 },
                     is_near: observed.fastest_us.is_some_and(|fastest| fastest < cx.limits.near_owner_us),
                 });
             }
@@ -261,12 +269,14 @@ impl ReadRouter {
         let queried = || self.candidates.iter().filter(is_queried);
         // The local replica provides its values without a transfer.
         let own = queried().find(|candidate| candidate.node == local_id && !candidate.rank.is_avoided);
-        let value_source = own.or_else(|| queried().next()).map(|candidate| candidate.node);
-        let hedge =
-            Hedge::new(now, queried().map(|candidate| candidate.hedge_delay).max().unwrap_or(0), deadline);
+        let best = || queried().min_by_key(|candidate| candidate.rank.is_degraded);
+        let value_source = own.or_else(best).map(|candidate| candidate.node);
+        let delay = queried().map(|candidate| candidate.hedge_delay).max().unwrap_or(0);
+        let next = self.candidates.iter().find(|candidate| !is_queried(candidate));
+        let hedge = Hedge::new(now, delay.max(next.map_or(0, |next| next.distance_us)), deadline);
         if get.has_reserves() {
             local.cx.stats.gets_from_quorum += 1;
-            local.cx.timers.set_if_earlier(&mut self.timer, Some(hedge.due_at), Timer::Hedge);
+            self.set_timer(local.cx, hedge.due_at);
         }
         ReadRoute { value_source, hedge }
     }
@@ -317,13 +327,14 @@ impl ReadRouter {
         let latency = peer.and_then(|peer| self.nodes.get(&peer.node)?.latency).map_or(0, |(mean, _)| mean);
         let delay = own.hedge_delay.max(peer.map_or(0, |peer| peer.hedge_delay + latency));
         let peer = peer.map(|peer| peer.node);
-        let mut hedge = Hedge::new(now, delay, get.deadline);
-        if self.candidates.len() <= usize::from(quorum.required) {
+        let next = self.candidates.get(usize::from(quorum.required));
+        let mut hedge = Hedge::new(now, delay.max(next.map_or(0, |next| next.distance_us)), get.deadline);
+        if next.is_none() {
             // A new start would only ask the same owners again.
             hedge.forced_at = get.deadline;
         }
         self.count_get();
-        local.cx.timers.set_if_earlier(&mut self.timer, Some(hedge.due_at), Timer::Hedge);
+        self.set_timer(local.cx, hedge.due_at);
         Some((peer, hedge))
     }
 
@@ -375,6 +386,11 @@ impl ReadRouter {
             && peers.any(|(_, observed)| observed.replied_at >= hedge.due_at)
     }
 
+    /// Makes [`Timer::Hedge`] fire at `at`, or earlier.
+    pub(crate) fn set_timer(&mut self, cx: &mut StepContext, at: Instant) {
+        cx.timers.set_if_earlier(&mut self.timer, Some(at), Timer::Hedge);
+    }
+
     /// Records that [`Timer::Hedge`] has fired. The caller must then call [`Self::should_hedge`] for each get that can hedge.
     pub(crate) const fn on_timer(&mut self) {
         self.timer = None;
@@ -404,7 +420,7 @@ impl ReadRouter {
             }
             next = hedge.forced_at.min(now + HEDGE_RETRY_US);
         }
-        cx.timers.set_if_earlier(&mut self.timer, Some(next), Timer::Hedge);
+        self.set_timer(cx, next);
         false
     }
 

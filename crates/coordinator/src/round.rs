@@ -58,6 +58,12 @@ impl<T> Round<T> {
         }
     }
 
+    /// Returns `true` if none of `nodes` has replied, and one of them still may.
+    pub(crate) fn awaits_first_of(&self, mut nodes: impl Iterator<Item = NodeId> + Clone) -> bool {
+        !nodes.clone().any(|node| self.replies.contains_key(&node))
+            && nodes.any(|node| self.waiting.contains(&node))
+    }
+
     /// Returns whether `set` has its quorum, or an error if it can no longer reach it.
     ///
     /// `failure_in` returns the reason why a reply does not count for this set, if any. An owner that was not asked is down.

@@ -234,6 +234,8 @@ pub struct GetFsm {
     tracker: QuorumTracker<ReplicaResponse>,
     /// The versions that the client's session has read or written.
     session: Context,
+    /// The owners of which one must reply. See [`Self::await_one_of`].
+    awaited: Vec<NodeId>,
     /// The versions that a get first saw in the replies to its follow-up requests. They never trigger another
     /// dot query.
     from_queries: Vec<Dot>,
@@ -261,6 +263,7 @@ impl GetFsm {
             pr,
             tracker: QuorumTracker::new(sets),
             session,
+            awaited: Vec::new(),
             from_queries,
             value_wait: ValueWait::NotStarted,
             huge_value_source: None,
@@ -280,6 +283,28 @@ impl GetFsm {
     /// has read or written.
     pub fn require_session(&mut self, session: Context) {
         self.session = session;
+    }
+
+    /// Delays the response until one of `owners` has given a reply that counts, or none of them is pending.
+    pub fn await_one_of(&mut self, owners: Vec<NodeId>) {
+        self.awaited = owners;
+    }
+
+    /// Returns `true` if [`Self::await_one_of`] still delays the response.
+    #[must_use]
+    pub fn is_awaiting_owner(&self) -> bool {
+        let awaited = || {
+            self.tracker.participants.iter().filter(|participant| self.awaited.contains(&participant.node))
+        };
+        !self.awaited.is_empty()
+            && awaited().any(|participant| participant.response.is_none())
+            && !awaited().any(|participant| is_eligible(participant.response.as_ref()))
+    }
+
+    /// Stops delaying the response for the awaited owners that are no longer usable.
+    pub fn retain_awaited(&mut self, is_usable: impl Fn(NodeId) -> bool) -> GetAction {
+        self.awaited.retain(|owner| is_usable(*owner));
+        if self.is_awaiting_owner() { GetAction::Wait } else { self.next_action() }
     }
 
     /// Sets the part of a collection that the client needs.
@@ -746,6 +771,7 @@ impl GetFsm {
             && owners >= usize::from(self.pr)
             && is_conclusive
             && self.satisfies_session()
+            && !self.is_awaiting_owner()
     }
 
     fn cannot_succeed(&self) -> bool {

@@ -1,6 +1,6 @@
 //! Tests of which owners a get queries, and when it queries the others.
 
-use gramme_api::{PropertiesPatch, Response};
+use gramme_api::{ClientPut, PropertiesPatch, Response};
 use gramme_object::ReplyObject;
 use gramme_quorum::Quorum;
 use gramme_ring::NodeId;
@@ -9,9 +9,12 @@ use gramme_wire::PeerMessage;
 use gramme_wire::peer::{ReadReply, ReplicaStatus};
 
 use crate::harness::*;
+use crate::peers::SECOND;
 
 const MIN_HEDGE_DELAY_US: u64 = 5_000;
 const SAMPLE_INTERVAL: usize = 31;
+/// The round trip between two sites.
+const ROUND_TRIP_US: u64 = 80_000;
 
 /// Returns an owner whose peers have been up for a while. B is in its zone, but last in the preference list.
 fn steady() -> Harness {
@@ -77,16 +80,106 @@ fn frozen_owner_is_hedged_and_avoided_until_it_replies() {
     assert_eq!(run_get(&mut harness), [B]);
 }
 
-#[test]
-fn late_owner_is_queried_together_with_distant_one() {
+/// Returns an owner that has measured the round trip to C, which is at another site.
+fn with_distant_owner() -> Harness {
     let mut harness = with_owners([C, LOCAL_ID, B]);
     let reads = start_get(&mut harness);
     assert_eq!(finish(&mut harness, &reads[1..]), [B]);
-    harness.now += 80_000;
+    harness.now += ROUND_TRIP_US;
     reply(&mut harness, reads[0], ReplicaStatus::DoneSynced);
     harness.now += u64::from(LIMITS.read_repair_window_ms) * 1_000;
+    harness
+}
+
+#[test]
+fn hedge_to_distant_owner_waits_for_its_round_trip() {
+    let mut harness = with_distant_owner();
     start_get(&mut harness);
-    harness.now += MIN_HEDGE_DELAY_US;
+    for (micros, reads) in [(ROUND_TRIP_US - 1, 0), (1, 1)] {
+        harness.now += micros;
+        harness.step(Input::Timer);
+        assert_eq!(take_reads(&mut harness).len(), reads);
+    }
+}
+
+#[test]
+fn gets_do_not_repair_distant_owner() {
+    let mut harness = with_distant_owner();
+    harness.step(Input::PeerDown(C));
+    harness.step(Input::PeerUp(C));
+    assert_eq!(run_get(&mut harness), [B]);
+}
+
+#[test]
+fn degraded_owner_is_queried_together_with_distant_one() {
+    let mut harness = with_distant_owner();
+    harness.degrade_peer(B);
+    assert_eq!(run_get(&mut harness), [C, B]);
+}
+
+/// Starts a get at a site whose owners are both slow, and answers it from the other site.
+fn answer_from_other_site(harness: &mut Harness) -> (NodeId, RequestId) {
+    harness.blocked_keys.push(key());
+    harness.step(Input::Client {
+        request_id: ClientRequestId(1),
+        request: get_request_with_r(key(), Quorum::Default),
+    });
+    let [neighbor, one, other] = take_reads(harness)[..] else { panic!("expected reads of all owners") };
+    reply(harness, one, ReplicaStatus::DoneSynced);
+    reply(harness, other, ReplicaStatus::DoneSynced);
+    neighbor
+}
+
+#[test]
+fn get_waits_for_one_owner_of_its_site() {
+    let mut harness = at_two_sites(2);
+    let neighbor = answer_from_other_site(&mut harness);
+    assert!(harness.replies.is_empty(), "the other site may lack this site's writes");
+    finish(&mut harness, &[neighbor]);
+
+    let mut harness = at_two_sites(2);
+    answer_from_other_site(&mut harness);
+    harness.step(Input::PeerSuspect(B));
+    assert!(harness.replies.is_empty());
+    harness.complete_loads();
+    finish(&mut harness, &[]);
+}
+
+#[test]
+fn other_site_is_enough_once_local_owners_are_unusable() {
+    let failures: [fn(&mut Harness, (NodeId, RequestId)); 4] = [
+        |harness, _| harness.step(Input::PeerSuspect(B)),
+        |harness, _| harness.degrade_coordinator(B),
+        |harness, read| reply(harness, read, ReplicaStatus::Overloaded),
+        |harness, _| harness.now += SECOND / 2,
+    ];
+    for fail in failures {
+        let mut harness = at_two_sites(2);
+        harness.put(2, ClientPut { key: crdt_key(), ..client_put("v") });
+        harness.run_beside_peers(4, 0);
+        assert_eq!(harness.replica.stats().degraded, 1);
+        harness.replies.clear();
+        harness.sent.clear();
+        let neighbor = answer_from_other_site(&mut harness);
+        assert!(harness.replies.is_empty());
+        fail(&mut harness, neighbor);
+        harness.step(Input::Timer);
+        finish(&mut harness, &[]);
+    }
+}
+
+#[test]
+fn get_with_overlapping_quorums_needs_no_owner_of_its_site() {
+    let mut harness = at_two_sites(3);
+    answer_from_other_site(&mut harness);
+    finish(&mut harness, &[]);
+}
+
+#[test]
+fn late_owner_is_queried_together_with_distant_one() {
+    let mut harness = with_distant_owner();
+    start_get(&mut harness);
+    harness.now += ROUND_TRIP_US;
     harness.step(Input::Timer);
     let reads = take_reads(&mut harness);
     assert_eq!(finish(&mut harness, &reads), [C]);

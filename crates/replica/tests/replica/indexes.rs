@@ -460,6 +460,33 @@ pub(crate) fn query_needs_quorum_of_every_partition() {
     }
 }
 
+#[test]
+fn query_waits_for_one_usable_owner_of_its_site() {
+    let outcomes: [fn(&mut Harness, (NodeId, RequestId)); 4] = [
+        |harness, scan| harness.reply_to_scan(scan, ReplicaStatus::DoneSynced),
+        |harness, _| harness.step(Input::PeerSuspect(B)),
+        |harness, _| harness.degrade_coordinator(B),
+        |harness, _| {
+            let timeout_ms = Query::new(index_name(&key())).timeout_ms;
+            harness.run_beside_peers(u64::from(timeout_ms).div_ceil(2_000), 0);
+        },
+    ];
+    for end_wait in outcomes {
+        let mut harness = at_two_sites(2);
+        // The local replica cannot reply, because its index is not ready.
+        harness.held_reads = Some(Vec::new());
+        harness.store(key(), document(1, "y"));
+        harness.change_index(&key(), &[create("a")]);
+        let [neighbor, one, other] = harness.query("x")[..] else { panic!("expected three scans") };
+        harness.reply_to_scan(one, ReplicaStatus::DoneSynced);
+        harness.reply_to_scan(other, ReplicaStatus::DoneSynced);
+        assert!(harness.replies.is_empty(), "the other site may lack this site's writes");
+        end_wait(&mut harness, neighbor);
+        harness.step(Input::Timer);
+        assert!(matches!(harness.take_response(), Response::IndexQuery(Ok(_))));
+    }
+}
+
 /// The number of requests depends on the number of nodes, and not on that of partitions or shards.
 #[test]
 fn query_asks_each_member_or_owner_once() {
