@@ -7,7 +7,7 @@ use gramme_api::LWW_TYPE;
 use gramme_object::{Content, GROUPED_TYPE, Key, Object, REDIS_TYPE, Sibling, Timestamp};
 use gramme_quorum::ReplicaPosition;
 use gramme_ring::{Member, NodeId, PartitionId, PlanRequest, plan};
-use gramme_step::{Config, Input, RequestId, StoredState};
+use gramme_step::{Config, Input, Limits, RequestId, StoredState};
 use gramme_vclock::{Actor, Context, Dot};
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{DiskPressure, PartitionSeenSet, RangeDigest, Repair, RequestHeader, RootsReply};
@@ -158,6 +158,29 @@ fn backlog_of_outage_is_reported_and_then_collected() {
         let stats = harness.replica.stats();
         assert_eq!((stats.keys, stats.gc_keys_pending, stats.gc_lag_us), (0, 0, 0), "restarts: {restarts}");
     }
+}
+
+#[test]
+fn large_backlog_is_collected_gradually() {
+    const KEYS: u64 = 2_400;
+    let limits = Limits { gc_interval_ms: 1_000, ..LIMITS };
+    let config = Config { scrub_interval_us: 86_400 * SECOND, ..config(3, limits) };
+    let mut harness = start_with_config(config, StoredState::default());
+    harness.verify_startup();
+    harness.connect();
+    let mut writer = Writer::default();
+    for number in 0..KEYS {
+        let key = Key::new("default", "b", format!("k{number}")).expect("valid parts");
+        writer.write(&mut harness, key, false);
+    }
+    writer.drive(&mut harness, 30 * SECOND, &[B]);
+    for _ in 0..45 {
+        let before = harness.replica.stats().keys;
+        writer.drive(&mut harness, SECOND, &[B, C]);
+        let collected = before - harness.replica.stats().keys;
+        assert!(collected <= KEYS / 2, "{collected} keys were collected in one second");
+    }
+    assert_eq!(harness.replica.stats().keys, 0);
 }
 
 /// With 256 partitions, about 13 share each slot for purges, and each has about four of the keys.

@@ -19,13 +19,13 @@ use gramme_api::{GcBlocker, HashedKey};
 use gramme_object::Object;
 use gramme_ring::change::LayoutId;
 use gramme_ring::{NodeId, PartitionId};
-use gramme_step::Instant;
+use gramme_step::{Instant, Limits};
 use gramme_vclock::{Actor, Context, SeenSet};
 use gramme_wire::peer::PartitionBallots;
 
 use super::Partition;
 use super::by_partition::ByPartition;
-use super::gc_schedule::{Blocked, GcSchedule};
+use super::gc_schedule::{Blocked, GcSchedule, backlog_due, gc_due};
 
 /// The delay of the queue that allows one more concurrent sweep, in microseconds.
 const LAG_PER_SWEEP_US: u64 = 50_000;
@@ -211,9 +211,11 @@ impl PartitionGc {
     /// Schedules the leaves whose blocked rows can now be collected or purged.
     ///
     /// `delivered_before` returns the time before which every write has reached an owner. Values that expired
-    /// by `purge_before` can be purged.
+    /// by `purge_before` can be purged. It is set if an owner is low on disk space, in which case no sweep is postponed.
     pub(super) fn unblock(
         &mut self,
+        limits: &Limits,
+        partition: PartitionId,
         owned: &Partition,
         now: u64,
         delivered_before: impl Fn() -> u64,
@@ -225,7 +227,11 @@ impl PartitionGc {
                 && (!blocked.is_lww || blocked.changed_ms <= stable_before(others).min(delivered_before()))
                 || blocked.expired_ms.zip(purge_before).is_some_and(|(expired, before)| expired <= before)
         };
-        self.schedule.unblock(now, is_met, |leaf| owned.scan_cost(leaf));
+        let due = |oldest: &Blocked, cost| {
+            let waited_ms = now.saturating_sub(gc_due(limits, partition, oldest.changed_ms, oldest.is_lww));
+            if purge_before.is_some() { now } else { backlog_due(limits, partition, now, waited_ms, cost) }
+        };
+        self.schedule.unblock(is_met, |leaf| owned.scan_cost(leaf), due);
         let blocked = self.schedule.blocked().map(|blocked| blocked.since_ms);
         self.blocked_since_ms = blocked.chain(self.schedule.awaits_rewrite_since()).min();
     }

@@ -27,6 +27,12 @@
 //! a minute. A leaf is also swept once an eighth of the rows that the last scan kept are due. Large rows count
 //! as several rows. Rows that wait for another owner are not due until that owner's report arrives.
 //!
+//! # A backlog is spread over time too
+//!
+//! When an owner returns, the garbage of its whole outage can be collected at once. No current write pays for that, and it would
+//! compete with the repair. The partitions therefore take turns, over a period of about the length of the outage, up to a limit.
+//! The turns are wall-clock times, and follow from the rows' due times, so the owners that had to wait usually agree on them.
+//!
 //! # Strict keys
 //!
 //! An expired strict key is garbage only after its proposer has rewritten it. Its leaf records how many rows wait
@@ -71,6 +77,11 @@ const MAX_GAP_ROWS: u64 = 32;
 /// partition.
 const MAX_SWEEP_ROWS: u64 = 512;
 
+/// The lowest rate at which a backlog is swept, in rows per second for all partitions together.
+const MIN_BACKLOG_ROWS_PER_SECOND: u64 = 256;
+/// The maximum number of slots over which a backlog is spread. No metric or lack of disk space notices the delay.
+const MAX_BACKLOG_SLOTS: u64 = 64;
+
 /// The resolution of the start times of sweeps, in milliseconds. It bounds the number of timers.
 const START_STEP_MS: u64 = 10;
 
@@ -107,6 +118,25 @@ pub(super) fn gc_due(limits: &Limits, partition: PartitionId, changed_ms: u64, i
 /// clock is `lag_ms` behind.
 pub(super) fn purge_due(limits: &Limits, partition: PartitionId, expires_ms: u64, lag_ms: u64) -> u64 {
     slot_after(partition, expires_ms.saturating_add(lag_ms.max(PURGE_DELAY_MS)), 2 * limits.gc_interval_ms)
+}
+
+/// Returns the time at which all owners sweep leaves of `cost` rows that have been due for `waited_ms`, and can be collected `now`.
+pub(super) fn backlog_due(
+    limits: &Limits,
+    partition: PartitionId,
+    now: u64,
+    waited_ms: u64,
+    cost: u64,
+) -> u64 {
+    let slowest_ms = cost.saturating_mul(1_000 << partition.depth) / MIN_BACKLOG_ROWS_PER_SECOND;
+    let slots = waited_ms.min(slowest_ms) / limits.gc_interval_ms;
+    if slots < 2 {
+        return now;
+    }
+    // Owners have slightly different inputs, which a power of two usually hides.
+    let period_ms = limits.gc_interval_ms * slots.min(MAX_BACKLOG_SLOTS).next_power_of_two();
+    let phase_ms = ((u128::from(partition.prefix) * u128::from(period_ms)) >> partition.depth) as u64;
+    now + (period_ms + phase_ms - now % period_ms) % period_ms
 }
 
 /// Returns the cost of reading a row of `bytes` bytes, in units of small rows.
@@ -298,12 +328,29 @@ impl GcSchedule {
     }
 
     /// Schedules the blocked leaves whose condition `is_met`. Their waiting rows pay for the sweep.
-    pub(super) fn unblock(&mut self, now: u64, is_met: impl Fn(&Blocked) -> bool, cost: impl Fn(u32) -> u64) {
+    ///
+    /// `due` returns the time of the sweep, given the blocked row that has not changed for the longest time, and the total
+    /// cost of the leaves.
+    pub(super) fn unblock(
+        &mut self,
+        is_met: impl Fn(&Blocked) -> bool,
+        cost: impl Fn(u32) -> u64,
+        due: impl Fn(&Blocked, u64) -> u64,
+    ) {
+        let mut unblocked = Vec::new();
         for (leaf, entry) in &mut self.leaves {
-            if entry.blocked.take_if(|blocked| is_met(blocked)).is_some() {
-                let payment = entry.pending;
-                entry.schedule(now, cost(*leaf), payment);
+            if let Some(blocked) = entry.blocked.take_if(|blocked| is_met(blocked)) {
+                unblocked.push((*leaf, blocked));
             }
+        }
+        let Some((_, oldest)) = unblocked.iter().min_by_key(|(_, blocked)| blocked.changed_ms) else {
+            return;
+        };
+        let due_ms = due(oldest, unblocked.iter().map(|(leaf, _)| cost(*leaf)).sum());
+        for (leaf, _) in unblocked {
+            let entry = self.entry(leaf);
+            let payment = entry.pending;
+            entry.schedule(due_ms, cost(leaf), payment);
         }
     }
 
@@ -416,6 +463,28 @@ mod tests {
         assert_eq!(schedule.take_due(0, 0, cost), Some((1, 20)));
         assert_eq!(schedule.take_due(21, 0, cost), Some((40, 40)));
         assert_eq!(schedule.take_due(0, 0, cost), None);
+    }
+
+    #[test]
+    fn backlog_is_spread_evenly_over_about_its_wait() {
+        const NOW: u64 = 1_700_000_000_000;
+        let delays = |waited_ms, cost| -> Vec<u64> {
+            let due = |prefix| {
+                backlog_due(&Limits::DEFAULT, PartitionId { prefix, depth: 10 }, NOW, waited_ms, cost)
+            };
+            (0..1_024).map(|prefix| due(prefix) - NOW).collect()
+        };
+        for (waited_ms, cost, period_ms) in
+            [(120_000, 200, 160_000), (120_000, 10, 40_000), (86_400_000, 25_000, 640_000)]
+        {
+            let delays = delays(waited_ms, cost);
+            let early = delays.iter().filter(|delay| **delay < period_ms / 4).count();
+            assert!(early.abs_diff(256) <= 1, "{waited_ms}, {cost}");
+            assert!(delays.iter().all(|delay| *delay < period_ms), "{waited_ms}, {cost}");
+        }
+        assert_eq!(delays(600_000, 200), delays(590_000, 190), "owners agree");
+        assert_eq!(delays(15_000, 25_000), [0; 1_024], "a short wait leaves no backlog");
+        assert_eq!(delays(600_000, 4), [0; 1_024], "a small backlog needs no turns");
     }
 
     #[test]

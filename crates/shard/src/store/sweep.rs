@@ -128,7 +128,14 @@ impl ShardContext<'_> {
                 && let Some(owned) = partitions.get(&id)
             {
                 let purge_before = early_purge_before(cx, cluster, id, state);
-                state.unblock(owned, now, || cluster.stable_before(local_id, id), purge_before);
+                state.unblock(
+                    &cx.limits,
+                    id,
+                    owned,
+                    now,
+                    || cluster.stable_before(local_id, id),
+                    purge_before,
+                );
                 if state.next_leaf.is_none() && state.schedule.is_due(now) {
                     state.next_leaf = Some(0);
                     gc.queue.push_back((id, cx.now.monotonic + start_delay_ms(id, now) * 1_000));
