@@ -5,6 +5,9 @@
 //! and has the data. It therefore records only the keys, in memory, and later sends their current rows as ordinary repairs.
 //! It reads them in disk order and as concurrently as an exchange, so it does a subset of the work of a listing.
 //!
+//! A peer behind a congested link stays alive, and misses writes continuously. A delivery would only displace newer writes, so
+//! it waits until the peer keeps up again.
+//!
 //! No guarantee depends on this. The peer counts as stale until an exchange has completed, so a backlog can be discarded at any
 //! time, and is discarded whenever its delivery has a lasting problem.
 
@@ -28,6 +31,8 @@ use super::peer::MAX_COMPARISONS;
 
 /// The number of missed writes below which an exchange lists so few leaves that pausing it does not pay.
 const MIN_WRITES: u64 = 32;
+/// The time without a missed write after which a slow peer is assumed to keep up, in microseconds.
+const QUIET_US: u64 = 2_000_000;
 /// The number of keys in one read.
 const PAGE_KEYS: usize = 32;
 /// The limits for the repairs in flight to one peer. The last row can exceed the size.
@@ -52,16 +57,19 @@ pub(super) struct CatchUp {
 struct Backlog {
     keys: MissedKeys,
     writes: u64,
+    last_missed_at: Instant,
     stage: Stage,
 }
 
 #[derive(Debug, Default)]
 enum Stage {
-    /// The peer seems to be alive. If it is only slow, it probably has the writes, and repeating them would add to its load.
+    /// The peer seems to be alive. The delivery starts when it keeps up.
     #[default]
-    Undetected,
-    /// The peer has been unreachable.
+    Slow,
+    /// The peer has been unreachable. The delivery starts when it returns.
     Outage,
+    /// A delivery has stalled while the peer missed more writes. The next one starts when it keeps up, even after an outage.
+    Congested,
     Delivering(Box<Delivery>),
 }
 
@@ -110,6 +118,7 @@ impl CatchUp {
             backlog.suspend();
         }
         backlog.writes += 1;
+        backlog.last_missed_at = local.cx.now.monotonic;
         local.cx.stats.catch_up_writes_over_limit += u64::from(!backlog.keys.insert(hashed_key));
         self.limit_memory(local.cx);
     }
@@ -134,11 +143,11 @@ impl CatchUp {
         }
     }
 
-    /// Discards the keys of `peer` unless their delivery is due or keeps pace. The exchange may have started before their
-    /// writes, or have skipped the partitions of a peer that has just restarted.
-    pub(super) fn on_exchange_completed(&mut self, peer: NodeId, now: Instant) {
+    /// Discards the keys of `peer` unless their delivery is due or keeps pace, or the exchange started long before their writes.
+    /// It may also have skipped the partitions of a peer that has just restarted.
+    pub(super) fn on_exchange_completed(&mut self, peer: NodeId, started_at: Instant, now: Instant) {
         let is_needed = self.backlogs.get(&peer).is_some_and(|backlog| match &backlog.stage {
-            Stage::Undetected => false,
+            Stage::Slow | Stage::Congested => backlog.last_missed_at >= started_at + RESPONSE_TIMEOUT_US,
             Stage::Outage => backlog.writes >= MIN_WRITES,
             Stage::Delivering(delivery) => !delivery.pace.is_behind(now),
         });
@@ -226,7 +235,7 @@ impl CatchUp {
     fn delivery_to(&mut self, peer: NodeId) -> Option<&mut Delivery> {
         match &mut self.backlogs.get_mut(&peer)?.stage {
             Stage::Delivering(delivery) => Some(delivery.as_mut()),
-            Stage::Undetected | Stage::Outage => None,
+            Stage::Slow | Stage::Outage | Stage::Congested => None,
         }
     }
 
@@ -241,16 +250,23 @@ impl CatchUp {
                 Some(delivery.next_tick_at.min(Instant(token_bucket.ready_at())))
             }
             Stage::Delivering(delivery) => Some(delivery.next_tick_at),
-            Stage::Undetected | Stage::Outage => None,
+            Stage::Slow | Stage::Outage | Stage::Congested => None,
         });
         due.min()
     }
 }
 
 impl Backlog {
-    /// Records that the peer is unreachable, and takes back the keys of an unfinished delivery.
+    /// Records that the peer is unreachable.
     fn suspend(&mut self) {
-        if let Stage::Delivering(delivery) = std::mem::replace(&mut self.stage, Stage::Outage) {
+        if !matches!(self.stage, Stage::Congested) {
+            self.wait_in(Stage::Outage);
+        }
+    }
+
+    /// Changes the stage, and takes back the keys of an unfinished delivery.
+    fn wait_in(&mut self, stage: Stage) {
+        if let Stage::Delivering(delivery) = std::mem::replace(&mut self.stage, stage) {
             let Delivery { unread, reads, unsent, in_flight, .. } = *delivery;
             let rows = in_flight.into_values().map(|sent| sent.row).chain(unsent);
             for hashed_key in
@@ -268,7 +284,13 @@ impl Backlog {
             self.suspend();
             return local.cluster.map.layout().is_member(peer);
         }
-        if matches!(self.stage, Stage::Outage) && self.writes >= MIN_WRITES {
+        let keeps_up = now.since(self.last_missed_at) >= QUIET_US && !local.cluster.peers.is_degraded(peer);
+        let is_due = match self.stage {
+            Stage::Slow | Stage::Congested => keeps_up,
+            Stage::Outage => true,
+            Stage::Delivering(_) => false,
+        };
+        if is_due && self.writes >= MIN_WRITES {
             self.stage = Stage::Delivering(Box::new(Delivery {
                 window_rows: MAX_WINDOW_ROWS,
                 probe_after_us: RESEND_AFTER_US,
@@ -277,7 +299,12 @@ impl Backlog {
             }));
         }
         let Stage::Delivering(delivery) = &mut self.stage else { return true };
-        if delivery.is_waiting() && now.since(delivery.progress_at) >= RESPONSE_TIMEOUT_US {
+        let is_stalled = delivery.is_waiting() && now.since(delivery.progress_at) >= RESPONSE_TIMEOUT_US;
+        if !keeps_up && (is_stalled || delivery.pace.is_behind(now)) {
+            self.wait_in(Stage::Congested);
+            return true;
+        }
+        if is_stalled {
             return false;
         }
         // Some keys must remain after the reads below have started.

@@ -532,7 +532,7 @@ impl AntiEntropy {
                     self.lag.record_sync(id, exchange.started_at);
                 }
                 if !exchange.is_partial {
-                    self.catch_up.on_exchange_completed(id, local.cx.now.monotonic);
+                    self.catch_up.on_exchange_completed(id, exchange.started_at, local.cx.now.monotonic);
                 }
                 peer.finish(local.cx.now.monotonic, local.store);
             }
@@ -901,7 +901,7 @@ impl AntiEntropy {
         if let Some(schedule) = self.peers.get_mut(&peer) {
             schedule.on_in_sync(now, store);
             self.lag.record_sync(peer, now);
-            self.catch_up.on_exchange_completed(peer, now);
+            self.catch_up.on_exchange_completed(peer, now, now);
         }
     }
 }

@@ -8,7 +8,7 @@ use gramme_object::{Command, IncomingObject, Key, Object, STRICT_TYPE};
 use gramme_ring::NodeId;
 use gramme_step::{Input, Limits, RequestId, ScanPage, StoredState};
 use gramme_wire::PeerMessage;
-use gramme_wire::peer::{CatchingUp, Repair, ReplicaStatus, StrictReply};
+use gramme_wire::peer::{CatchingUp, LatencyReport, Repair, ReplicaStatus, StrictReply};
 
 use crate::harness::*;
 use crate::health::run_exchanges;
@@ -382,6 +382,59 @@ fn exchange_discards_missed_keys() {
     assert!(recipients(&harness, "Repair").is_empty(), "C may only be slow");
     run_exchanges(&mut harness);
     assert_eq!(harness.replica.stats().catch_up_memory_bytes, 0);
+}
+
+/// Lets C miss four writes per second, although it stays alive.
+fn congest(harness: &mut Harness, seconds: u64) {
+    for _ in 0..4 * seconds {
+        harness.step(Input::PeerUp(B));
+        harness.step(Input::PeerUp(C));
+        wait(harness, SECOND / 4);
+        let sent = std::mem::take(&mut harness.sent);
+        let key = numbered(harness.now as usize);
+        write(harness, ClientPut { key, ..client_put("v") });
+        harness.sent = sent;
+    }
+}
+
+/// Returns the number of rows that C receives in the next seconds, in which it keeps up.
+fn count_delivered(harness: &mut Harness) -> usize {
+    let mut rows = 0;
+    for _ in 0..16 {
+        harness.step(Input::PeerUp(C));
+        wait(harness, SECOND / 4);
+        rows += answer_repairs(harness, ReplicaStatus::DoneSynced).len();
+    }
+    rows
+}
+
+#[test]
+fn slow_owner_receives_missed_keys_once_it_keeps_up() {
+    let mut harness = with_missed_writes(LIMITS);
+    congest(&mut harness, 15);
+    assert!(recipients(&harness, "Repair").is_empty(), "the rows would add to the congestion");
+    assert!(count_delivered(&mut harness) >= KEYS);
+}
+
+#[test]
+fn degraded_owner_does_not_keep_up() {
+    let mut harness = with_missed_writes(LIMITS);
+    harness.degrade_peer(C);
+    assert_eq!(count_delivered(&mut harness), 0);
+    harness.receive_report(C, LatencyReport::default());
+    assert_eq!(count_delivered(&mut harness), KEYS);
+}
+
+#[test]
+fn delivery_that_stalls_on_congested_link_waits_until_owner_keeps_up() {
+    let mut harness = with_missed_writes(LIMITS);
+    reconnect(&mut harness);
+    congest(&mut harness, 15);
+    harness.sent.clear();
+    reconnect(&mut harness);
+    congest(&mut harness, 1);
+    assert!(recipients(&harness, "CatchingUp").is_empty(), "a lossy link reconnects often");
+    assert!(count_delivered(&mut harness) >= KEYS);
 }
 
 #[test]
