@@ -8,9 +8,9 @@
 //! owners, as do the gets of an owner that has probably missed writes. The samples are also how an owner that
 //! was late gets chosen again.
 //!
-//! The link to a distant owner is slow, and may be congested. A hedge to such an owner waits for as long as its reply would take,
-//! and gets do not query it only to repair it. If only a distant owner can replace a late or degraded one, gets query all
-//! owners, and use the first replies.
+//! The link to a distant owner is slow, and may be congested. A hedge to such an owner waits for its round trip, and gets
+//! do not query it only to repair it. If only a distant owner can replace a late or degraded one, gets query all owners, and
+//! use the first replies.
 //!
 //! Almost all gets finish before their hedge is due, so a timer for each would only cause wakeups. A shard has
 //! one hedge timer instead. It is never canceled, and under load it fires once per hedge delay.
@@ -81,6 +81,12 @@ impl Observed {
     fn hedge_delay(&self) -> u64 {
         let delay = self.latency.map_or(0, |(mean, deviation)| mean + 4 * deviation);
         delay.clamp(MIN_HEDGE_DELAY_US, MAX_HEDGE_DELAY_US)
+    }
+
+    /// Returns the latency that even a prompt reply has. It grows if the route gets longer, but not with uneven load.
+    fn round_trip_us(&self) -> u64 {
+        let (mean, deviation) = self.latency.unwrap_or_default();
+        self.fastest_us.unwrap_or(mean).max(mean.saturating_sub(4 * deviation)).min(MAX_HEDGE_DELAY_US)
     }
 
     fn record_latency(&mut self, sent_at: Instant, now: Instant) {
@@ -217,7 +223,7 @@ impl ReadRouter {
                     .peers
                     .degradation(node)
                     .is_some_and(|cause| node != local_id || cause != Degradation::Network);
-                let round_trip_us = observed.fastest_us.unwrap_or(mean_us).min(MAX_HEDGE_DELAY_US);
+                let round_trip_us = observed.round_trip_us();
                 let is_distant = is_in_other_zone && round_trip_us >= DISTANT_US;
                 needs_repair |= now < observed.repair_until && !is_degraded && !is_distant;
                 self.candidates.push(Candidate {

@@ -103,6 +103,23 @@ fn hedge_to_distant_owner_waits_for_its_round_trip() {
 }
 
 #[test]
+fn owner_becomes_distant_if_its_round_trip_grows() {
+    let mut harness = steady();
+    for round_trip_us in [[0; 50], [ROUND_TRIP_US; 50]].concat() {
+        harness.step(Input::Client {
+            request_id: ClientRequestId(1),
+            request: get_request_with_r(key(), Quorum::All),
+        });
+        let [distant, near] = take_reads(&mut harness)[..] else { panic!("expected reads of all owners") };
+        reply(&mut harness, near, ReplicaStatus::DoneSynced);
+        harness.now += round_trip_us;
+        finish(&mut harness, &[distant]);
+    }
+    harness.degrade_peer(B);
+    assert_eq!(run_get(&mut harness), [C, B]);
+}
+
+#[test]
 fn gets_do_not_repair_distant_owner() {
     let mut harness = with_distant_owner();
     harness.step(Input::PeerDown(C));
