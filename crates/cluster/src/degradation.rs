@@ -301,14 +301,15 @@ impl ClusterState {
         }
         // A busy machine can delay probes within a site while the link to another site is bad. That link explains the reports
         // from other zones if they also name a neighbor, unless that neighbor is slow or down for its own zone too.
-        let is_named_from_afar = |neighbor: &Member| {
+        let is_named_only_by_other_zones = |neighbor: &Member| {
             reporters_of.get(&neighbor.id).is_some_and(|others| {
                 others.iter().any(|other| other.zone != member.zone)
                     && !others.iter().any(|other| is_neighbor(other))
             })
         };
-        let has_bad_uplink = members.iter().any(|other| is_neighbor(other) && is_named_from_afar(other))
-            && self.buckets.has_zone_coordinators();
+        let has_bad_uplink =
+            members.iter().any(|other| is_neighbor(other) && is_named_only_by_other_zones(other))
+                && self.buckets.has_zone_coordinators();
         let neighbors = reporters.iter().filter(|reporter| is_neighbor(reporter)).count();
         if has_bad_uplink { 2 * neighbors >= members.len() } else { neighbors > 0 }
     }

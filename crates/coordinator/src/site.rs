@@ -1,7 +1,7 @@
 //! Makes a read include the writes of its own site.
 //!
 //! With `coordinator=zone` and quorums that do not overlap, each site acknowledges writes by itself. After a network partition,
-//! the other site can lack minutes of them, and its owners alone are a read quorum. They reply first whenever the local disks are
+//! the other site can lack minutes of them, and its owners alone are a read quorum. They reply first if the local disks are
 //! busy, which is likely during the repair. Such a read therefore also waits for one usable owner in its own zone.
 //!
 //! The wait ends after half of the read's timeout, which leaves time to fetch values from the other owners. It shares the

@@ -143,8 +143,8 @@ impl CatchUp {
         }
     }
 
-    /// Discards the keys of `peer` unless their delivery is due or keeps pace, or the exchange started long before their writes.
-    /// It may also have skipped the partitions of a peer that has just restarted.
+    /// Discards the keys of `peer` unless their delivery is due or keeps pace, or the exchange started long before their
+    /// writes. It may also have skipped the partitions of a peer that has just restarted.
     pub(super) fn on_exchange_completed(&mut self, peer: NodeId, started_at: Instant, now: Instant) {
         let is_needed = self.backlogs.get(&peer).is_some_and(|backlog| match &backlog.stage {
             Stage::Slow | Stage::Congested => backlog.last_missed_at >= started_at + RESPONSE_TIMEOUT_US,

@@ -29,9 +29,10 @@
 //!
 //! # A backlog is spread over time too
 //!
-//! When an owner returns, the garbage of its whole outage can be collected at once. No current write pays for that, and it would
-//! compete with the repair. The partitions therefore take turns, over a period of about the length of the outage, up to a limit.
-//! The turns are wall-clock times, and follow from the rows' due times, so the owners that had to wait usually agree on them.
+//! When an owner returns, the garbage of its whole outage can be collected at once. No current write pays for that, and it
+//! would compete with the repair. The partitions therefore take turns, over a period of about the length of the outage, up to a
+//! limit. The turns are wall-clock times, and follow from the rows' due times, so the owners that had to wait usually agree on
+//! them. An owner that did not wait collects earlier, and anti-entropy then removes the rows from the others.
 //!
 //! # Strict keys
 //!
@@ -77,9 +78,9 @@ const MAX_GAP_ROWS: u64 = 32;
 /// partition.
 const MAX_SWEEP_ROWS: u64 = 512;
 
-/// The lowest rate at which a backlog is swept, in rows per second for all partitions together.
+/// The rate that limits the period of a small backlog, in rows per second for all partitions together.
 const MIN_BACKLOG_ROWS_PER_SECOND: u64 = 256;
-/// The maximum number of slots over which a backlog is spread. No metric or lack of disk space notices the delay.
+/// The maximum number of slots over which a backlog is spread. It is short, because low disk space does not end the delay.
 const MAX_BACKLOG_SLOTS: u64 = 64;
 
 /// The resolution of the start times of sweeps, in milliseconds. It bounds the number of timers.
@@ -120,7 +121,7 @@ pub(super) fn purge_due(limits: &Limits, partition: PartitionId, expires_ms: u64
     slot_after(partition, expires_ms.saturating_add(lag_ms.max(PURGE_DELAY_MS)), 2 * limits.gc_interval_ms)
 }
 
-/// Returns the time at which all owners sweep leaves of `cost` rows that have been due for `waited_ms`, and can be collected `now`.
+/// Returns the time of the sweep of leaves with `cost` rows, whose garbage is collectable `now` after `waited_ms`.
 pub(super) fn backlog_due(
     limits: &Limits,
     partition: PartitionId,
