@@ -164,7 +164,7 @@ fn get_waits_for_one_owner_of_its_site() {
 
 #[test]
 fn other_site_is_enough_once_local_owners_are_unusable() {
-    let failures: [fn(&mut Harness, (NodeId, RequestId)); 4] = [
+    let failures: [fn(&mut Harness, _); 4] = [
         |harness, _| harness.step(Input::PeerSuspect(B)),
         |harness, _| harness.degrade_coordinator(B),
         |harness, read| reply(harness, read, ReplicaStatus::Overloaded),

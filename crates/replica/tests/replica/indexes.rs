@@ -462,7 +462,7 @@ pub(crate) fn query_needs_quorum_of_every_partition() {
 
 #[test]
 fn query_waits_for_one_usable_owner_of_its_site() {
-    let outcomes: [fn(&mut Harness, (NodeId, RequestId)); 4] = [
+    let outcomes: [fn(&mut Harness, _); 4] = [
         |harness, scan| harness.reply_to_scan(scan, ReplicaStatus::DoneSynced),
         |harness, _| harness.step(Input::PeerSuspect(B)),
         |harness, _| harness.degrade_coordinator(B),
