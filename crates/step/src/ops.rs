@@ -400,6 +400,20 @@ impl ScanWaiter {
             _ => SCAN_BATCH_ROWS,
         }
     }
+
+    /// Returns whether a client waits for this scan.
+    pub const fn priority(&self) -> Priority {
+        match self {
+            Self::ListKeys(_) | Self::RangeRead(_) => Priority::Foreground,
+            Self::Handoff(..)
+            | Self::Leaf { .. }
+            | Self::CatchUp(..)
+            | Self::Scrub(_)
+            | Self::Dropping(_)
+            | Self::IndexPass
+            | Self::CompareRange(_) => Priority::Background,
+        }
+    }
 }
 
 /// An operation that is waiting for a batch to become durable.
@@ -412,7 +426,7 @@ pub enum CommitWaiter {
     /// has changed its key.
     CacheEntry(HashedKey, BatchSeq),
     /// A scan that waits for a write batch to become durable, because it must include that batch's rows.
-    Scan(u64, ScanRange, Option<HashedKey>, usize),
+    Scan(u64, ScanRange, Option<HashedKey>, usize, Priority),
 }
 
 /// The versions because of which a replica has rejected a write, or a part of it.

@@ -408,7 +408,7 @@ impl Harness {
                     let result = Ok(self.stored(&hashed_key));
                     self.step(Input::Loaded { load, result });
                 }
-                Effect::Scan { scan, rows, after, limit } => {
+                Effect::Scan { scan, rows, after, limit, .. } => {
                     self.range_scans += u32::from(matches!(rows, ScanRange::Range { .. }));
                     let page = self.page(rows, after.as_ref(), limit);
                     self.scanned_rows += page.rows.len() as u64;

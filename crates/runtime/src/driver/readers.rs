@@ -6,7 +6,11 @@
 //! several point reads at once. Reads that wait for the disk must run in parallel instead, so the size of a batch
 //! depends on how fast the latest reads were.
 //!
-//! Secondary indexes have their own threads. The first scan of a term that millions of keys have left can take seconds, and
+//! Repairs, transfers and garbage collection can have dozens of scans in flight, and keep several cores busy. The rate limit
+//! reacts only after clients have been delayed, and counts bytes instead of CPU time. These scans therefore have their own
+//! threads, with a low CPU priority. Each step of such work starts with a scan, so all of it slows down on a busy node.
+//!
+//! Secondary indexes also have their own threads. The first scan of a term that millions of keys have left can take seconds, and
 //! must delay neither the reads of keys nor other indexes. The indexes therefore take turns, and none may use all threads.
 
 use std::collections::VecDeque;
@@ -21,12 +25,13 @@ use gramme_object::Key;
 use gramme_ring::KeyHash;
 use gramme_step::{IndexPage, IndexRead, IndexRow, Input, LoadFailed, ScanPage, ScanRange};
 use gramme_storage::{IndexRange, Range, ReadError, RowKey, Store};
+use gramme_wire::peer::Priority;
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use tokio::sync::Notify;
 
 use super::disk::{index_row_key, row_key, storage_namespace, stored_object};
 
-/// The number of disk reader threads. With several threads, one slow read does not delay other reads.
+/// The number of disk reader threads for each priority. With several threads, one slow read does not delay other reads.
 const READER_THREADS: usize = 4;
 /// The number of further threads that read secondary indexes.
 const INDEX_READER_THREADS: usize = 4;
@@ -56,7 +61,8 @@ struct ReadBatch {
 /// The job queues of the reader pool.
 #[derive(Clone, Debug)]
 struct Queues {
-    keys: Sender<ReadBatch>,
+    foreground: Sender<ReadBatch>,
+    background: Sender<ReadBatch>,
     indexes: Arc<IndexQueue>,
 }
 
@@ -214,20 +220,8 @@ impl ReaderPool {
 
     /// Starts the threads, and returns their queues.
     fn spawn(&mut self, store: &Arc<Store>, sizer: &Arc<BatchSizer>) -> std::io::Result<Queues> {
-        let (keys, queue) = mpsc::channel::<ReadBatch>();
-        let queue = Arc::new(Mutex::new(queue));
-        for number in 0..READER_THREADS {
-            let store = Arc::clone(store);
-            let queue = Arc::clone(&queue);
-            let stopping = Arc::clone(&self.stopping);
-            let sizer = Arc::clone(sizer);
-            let work = move || {
-                while let Some(batch) = next(&queue).filter(|_| !stopping.load(Ordering::Relaxed)) {
-                    batch.run(&store, &sizer);
-                }
-            };
-            self.threads.push(std::thread::Builder::new().name(format!("reader-{number}")).spawn(work)?);
-        }
+        let foreground = self.spawn_readers(store, sizer, Priority::Foreground)?;
+        let background = self.spawn_readers(store, sizer, Priority::Background)?;
         for number in 0..INDEX_READER_THREADS {
             let store = Arc::clone(store);
             let sizer = Arc::clone(sizer);
@@ -235,7 +229,38 @@ impl ReaderPool {
             let thread = std::thread::Builder::new().name(format!("index-reader-{number}"));
             self.threads.push(thread.spawn(move || queue.serve(&store, &sizer))?);
         }
-        Ok(Queues { keys, indexes: Arc::clone(&self.indexes) })
+        Ok(Queues { foreground, background, indexes: Arc::clone(&self.indexes) })
+    }
+
+    /// Starts the threads for the reads with `priority`, and returns their queue.
+    fn spawn_readers(
+        &mut self,
+        store: &Arc<Store>,
+        sizer: &Arc<BatchSizer>,
+        priority: Priority,
+    ) -> std::io::Result<Sender<ReadBatch>> {
+        let (sender, queue) = mpsc::channel::<ReadBatch>();
+        let queue = Arc::new(Mutex::new(queue));
+        for number in 0..READER_THREADS {
+            let store = Arc::clone(store);
+            let queue = Arc::clone(&queue);
+            let stopping = Arc::clone(&self.stopping);
+            let sizer = Arc::clone(sizer);
+            let work = move || {
+                if priority == Priority::Background {
+                    gramme_storage::lower_thread_priority();
+                }
+                while let Some(batch) = next(&queue).filter(|_| !stopping.load(Ordering::Relaxed)) {
+                    batch.run(&store, &sizer);
+                }
+            };
+            let name = match priority {
+                Priority::Foreground => format!("reader-{number}"),
+                Priority::Background => format!("background-{number}"),
+            };
+            self.threads.push(std::thread::Builder::new().name(name).spawn(work)?);
+        }
+        Ok(sender)
     }
 
     /// Stops the reader threads without finishing queued reads, and releases the store. All workers must have
@@ -259,8 +284,8 @@ impl Drop for ReaderPool {
 
 impl ReadHandle {
     /// Submits a read that does not share its thread with others, such as a scan.
-    pub(super) fn read(&self, job: ReadJob) {
-        self.submit(vec![job]);
+    pub(super) fn read(&self, job: ReadJob, priority: Priority) {
+        self.submit(vec![job], priority);
     }
 
     pub(super) fn read_index(&self, read: u64, rows: IndexRead) {
@@ -270,7 +295,9 @@ impl ReadHandle {
             IndexRead::Missing(_) => u64::MAX,
         };
         let jobs = vec![ReadJob::Index { read, rows, submitted_at: Instant::now() }];
-        let Some(Queues { indexes, .. }) = &self.queues else { return self.submit(jobs) };
+        let Some(Queues { indexes, .. }) = &self.queues else {
+            return self.submit(jobs, Priority::Foreground);
+        };
         indexes.lock().push(build, ReadBatch { jobs, results: Arc::clone(&self.results) });
         indexes.changed.notify_one();
     }
@@ -279,16 +306,20 @@ impl ReadHandle {
     pub(super) fn read_all(&self, loads: &mut Vec<ReadJob>) {
         let mut loads = loads.drain(..);
         while loads.len() > 0 {
-            self.submit(loads.by_ref().take(self.sizer.size()).collect());
+            self.submit(loads.by_ref().take(self.sizer.size()).collect(), Priority::Foreground);
         }
     }
 
-    fn submit(&self, jobs: Vec<ReadJob>) {
+    fn submit(&self, jobs: Vec<ReadJob>, priority: Priority) {
         let Some(queues) = &self.queues else {
             return self.results.extend(jobs.into_iter().map(|job| read(&self.store, job)).collect());
         };
+        let queue = match priority {
+            Priority::Foreground => &queues.foreground,
+            Priority::Background => &queues.background,
+        };
         // The readers outlive the workers, so sending cannot fail.
-        drop(queues.keys.send(ReadBatch { jobs, results: Arc::clone(&self.results) }));
+        drop(queue.send(ReadBatch { jobs, results: Arc::clone(&self.results) }));
     }
 
     /// Waits until the results of this worker's background disk reads are available.
@@ -473,14 +504,15 @@ mod tests {
     }
 
     #[test]
-    fn loads_are_batched_only_while_reads_are_fast_and_never_wait_for_indexes() {
+    fn loads_are_batched_while_reads_are_fast_and_have_own_queue() {
         let directory = tempfile::tempdir().expect("a directory");
         let store = open_store(&directory);
-        let (keys, queue) = mpsc::channel();
+        let (foreground, queue) = mpsc::channel();
+        let (background, background_queue) = mpsc::channel();
         let indexes = Arc::new(IndexQueue::default());
         let handle = ReadHandle {
             store: store.into(),
-            queues: Some(Queues { keys, indexes: Arc::clone(&indexes) }),
+            queues: Some(Queues { foreground, background, indexes: Arc::clone(&indexes) }),
             sizer: Arc::default(),
             results: Arc::default(),
         };
@@ -507,7 +539,10 @@ mod tests {
         assert_eq!(batch_sizes(40), [MAX_BATCH_READS, MAX_BATCH_READS, 8]);
         handle.sizer.record(SLOW_READ);
         handle.read_index(1, IndexRead::Missing(Vec::new()));
+        let rows = ScanRange::Keys(Vec::new());
+        handle.read(ReadJob::Scan { scan: 1, rows, after: None, limit: 1 }, Priority::Background);
         assert_eq!(batch_sizes(3), [1, 1, 1]);
+        assert_eq!(background_queue.try_iter().count(), 1);
         assert_eq!(indexes.lock().waiting.len(), 1);
     }
 }

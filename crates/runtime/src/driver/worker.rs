@@ -508,8 +508,8 @@ impl Worker {
                 Some(row) => inputs.push_back(Input::Loaded { load, result: Ok(row) }),
                 None => self.loads.push(ReadJob::Load { load, hashed_key }),
             },
-            Effect::Scan { scan, rows: range, after, limit } => {
-                self.reads[shard].read(ReadJob::Scan { scan, rows: range, after, limit });
+            Effect::Scan { scan, rows, after, limit, priority } => {
+                self.reads[shard].read(ReadJob::Scan { scan, rows, after, limit }, priority);
             }
             Effect::ReadIndex { read, rows } => self.reads[shard].read_index(read, rows),
             Effect::IndexDamaged(index) => {

@@ -372,8 +372,8 @@ impl ShardStore {
                     }
                     self.cache.mark_durable(hashed_key, sequence);
                 }
-                CommitWaiter::Scan(scan, rows, after, limit) => {
-                    cx.out.push(Effect::Scan { scan, rows, after, limit });
+                CommitWaiter::Scan(scan, rows, after, limit, priority) => {
+                    cx.out.push(Effect::Scan { scan, rows, after, limit, priority });
                 }
             }
         }
@@ -459,6 +459,7 @@ impl ShardStore {
         self.next_scan += 1;
         let scan = self.next_scan;
         let limit = scanner.row_limit();
+        let priority = scanner.priority();
         let reads = match &rows {
             ScanRange::Keys(keys) => READS_PER_SCAN.max(keys.len() as u64),
             _ => READS_PER_SCAN,
@@ -468,11 +469,11 @@ impl ShardStore {
         match !matches!(rows, ScanRange::Range { .. } | ScanRange::Keys(_))
             || cx.commits.is_durable(staged, DurabilityLevel::Written)
         {
-            true => cx.out.push(Effect::Scan { scan, rows, after, limit }),
+            true => cx.out.push(Effect::Scan { scan, rows, after, limit, priority }),
             false => cx.commits.wait(
                 staged,
                 DurabilityLevel::Written,
-                CommitWaiter::Scan(scan, rows, after, limit),
+                CommitWaiter::Scan(scan, rows, after, limit, priority),
             ),
         }
     }

@@ -408,7 +408,7 @@ impl Cluster {
                     let result = self.nodes[node].disk.load(&hashed_key);
                     self.complete_read((node, shard), result.is_err(), Input::Loaded { load, result });
                 }
-                Effect::Scan { scan, rows, after, limit } => {
+                Effect::Scan { scan, rows, after, limit, .. } => {
                     let result = self.read_page(node, &rows, after.as_ref(), limit);
                     self.complete_read((node, shard), result.is_err(), Input::Scanned { scan, result });
                 }
