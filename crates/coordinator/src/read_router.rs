@@ -67,6 +67,8 @@ struct Observed {
     latency: Option<(u64, u64)>,
     /// The lowest latency since the node last came up, which reflects its distance and not its load.
     fastest_us: Option<u64>,
+    /// The latency that even a prompt reply has. It grows slowly if the route gets longer, and falls with each faster reply.
+    round_trip_us: u64,
     /// The time of the latest reply to a read or to a request for digests.
     replied_at: Instant,
     /// The time at which a late reply last raised the hedge delay.
@@ -83,12 +85,6 @@ impl Observed {
         delay.clamp(MIN_HEDGE_DELAY_US, MAX_HEDGE_DELAY_US)
     }
 
-    /// Returns the latency that even a prompt reply has. It grows if the route gets longer, but not with uneven load.
-    fn round_trip_us(&self) -> u64 {
-        let (mean, deviation) = self.latency.unwrap_or_default();
-        self.fastest_us.unwrap_or(mean).max(mean.saturating_sub(4 * deviation)).min(MAX_HEDGE_DELAY_US)
-    }
-
     fn record_latency(&mut self, sent_at: Instant, now: Instant) {
         let sample = now.since(sent_at);
         self.fastest_us = Some(self.fastest_us.map_or(sample, |fastest| fastest.min(sample)));
@@ -99,14 +95,15 @@ impl Observed {
             }
             self.raised_at = now;
         }
-        self.latency = Some(match self.latency {
-            None => (sample.min(MAX_HEDGE_DELAY_US), sample.min(MAX_HEDGE_DELAY_US) / 4),
-            Some((mean, deviation)) => {
-                // One long pause says little about the next reply, and must not disable hedging.
-                let sample = sample.min(2 * self.hedge_delay());
-                ((7 * mean + sample) / 8, (3 * deviation + mean.abs_diff(sample)) / 4)
-            }
-        });
+        let Some((mean, deviation)) = self.latency else {
+            self.round_trip_us = sample.min(MAX_HEDGE_DELAY_US);
+            self.latency = Some((self.round_trip_us, self.round_trip_us / 4));
+            return;
+        };
+        // One long pause says little about the next reply, and must not disable hedging.
+        let sample = sample.min(2 * self.hedge_delay());
+        self.latency = Some(((7 * mean + sample) / 8, (3 * deviation + mean.abs_diff(sample)) / 4));
+        self.round_trip_us = sample.min((15 * self.round_trip_us + sample) / 16).min(MAX_HEDGE_DELAY_US);
     }
 }
 
@@ -215,15 +212,16 @@ impl ReadRouter {
             };
             if is_usable {
                 let observed = self.nodes.get(&node).copied().unwrap_or_default();
-                let mean_us = observed.latency.map_or(0, |(mean, _)| mean);
                 let is_in_other_zone = node != local_id && zone(node) != local_zone;
+                let assumed_us = if is_in_other_zone { MAX_HEDGE_DELAY_US } else { 0 };
+                let mean_us = observed.latency.map_or(assumed_us, |(mean, _)| mean);
                 let distance = u64::from(node != local_id) + u64::from(is_in_other_zone);
                 // The local replica needs no network.
                 let is_degraded = cluster
                     .peers
                     .degradation(node)
                     .is_some_and(|cause| node != local_id || cause != Degradation::Network);
-                let round_trip_us = observed.round_trip_us();
+                let round_trip_us = observed.round_trip_us;
                 let is_distant = is_in_other_zone && round_trip_us >= DISTANT_US;
                 needs_repair |= now < observed.repair_until && !is_degraded && !is_distant;
                 self.candidates.push(Candidate {
@@ -236,7 +234,8 @@ impl ReadRouter {
                     },
                     hedge_delay: observed.hedge_delay(),
                     distance_us: if is_distant { round_trip_us } else { 0 },
-                    is_near: observed.fastest_us.is_some_and(|fastest| fastest < cx.limits.near_owner_us),
+                    is_near: !is_distant
+                        && observed.fastest_us.is_some_and(|fastest| fastest < cx.limits.near_owner_us),
                 });
             }
         }

@@ -105,7 +105,9 @@ fn hedge_to_distant_owner_waits_for_its_round_trip() {
 #[test]
 fn owner_becomes_distant_if_its_round_trip_grows() {
     let mut harness = steady();
-    for round_trip_us in [[0; 50], [ROUND_TRIP_US; 50]].concat() {
+    // The new route also loses packets.
+    let uneven = [ROUND_TRIP_US, ROUND_TRIP_US, 4 * ROUND_TRIP_US].repeat(17);
+    for round_trip_us in [0; 50].into_iter().chain(uneven) {
         harness.step(Input::Client {
             request_id: ClientRequestId(1),
             request: get_request_with_r(key(), Quorum::All),
@@ -117,6 +119,15 @@ fn owner_becomes_distant_if_its_round_trip_grows() {
     }
     harness.degrade_peer(B);
     assert_eq!(run_get(&mut harness), [C, B]);
+}
+
+#[test]
+fn busy_owner_is_preferred_to_unmeasured_one_in_other_zone() {
+    let mut harness = steady();
+    let reads = start_get(&mut harness);
+    harness.now += MIN_HEDGE_DELAY_US - 1;
+    assert_eq!(finish(&mut harness, &reads), [B]);
+    assert_eq!(run_get(&mut harness), [B]);
 }
 
 #[test]
