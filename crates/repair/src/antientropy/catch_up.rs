@@ -5,6 +5,9 @@
 //! and has the data. It therefore records only the keys, in memory, and later sends their current rows as ordinary repairs.
 //! It reads them in disk order and as concurrently as an exchange, so it does a subset of the work of a listing.
 //!
+//! Rows that queue at the peer or on the link delay the requests of clients. As in LEDBAT (RFC 6817), the number of rows in flight
+//! therefore grows only while they are stored almost as fast as the fastest one was.
+//!
 //! A peer behind a congested link stays alive, and misses writes continuously. A delivery would only displace newer writes, so
 //! it waits until the peer keeps up again.
 //!
@@ -38,12 +41,12 @@ const PAGE_KEYS: usize = 32;
 /// The limits for the repairs in flight to one peer. The last row can exceed the size.
 const MAX_WINDOW_ROWS: usize = 512;
 const MAX_WINDOW_BYTES: usize = 2 << 20;
-/// The number of rows by which a reduced window grows with each tick.
+/// The initial window. Only rejected or lost rows reduce it further.
+const BASE_WINDOW_ROWS: usize = 64;
+/// The number of rows by which a smaller window grows with each tick.
 const WINDOW_STEP_ROWS: usize = 32;
-/// The window for a nearby peer. More rows would only queue there, ahead of the writes of clients.
-const NEARBY_WINDOW_ROWS: usize = 64;
-/// The round-trip time for which the window of a distant peer has one row, in microseconds.
-const ROUND_TRIP_US_PER_ROW: u64 = 250;
+/// The time for which a row may queue, or a quarter of the round trip if that is longer, in microseconds.
+const TARGET_DELAY_US: u64 = 2_000;
 /// The time after which an unanswered row may count as lost, in microseconds.
 const RESEND_AFTER_US: u64 = 1_000_000;
 
@@ -216,8 +219,7 @@ impl CatchUp {
                 // The next silence needs a probe before it ends the delivery.
                 delivery.probe_after_us = delivery.probe_after_us.min(RESPONSE_TIMEOUT_US / 2);
                 delivery.pace.advance(cx, row.hashed_key.hash);
-                let elapsed = cx.now.monotonic.since(sent_at);
-                delivery.round_trip_us = Some(delivery.round_trip_us.unwrap_or(elapsed).min(elapsed));
+                delivery.adapt_window(cx.now.monotonic.since(sent_at));
             }
             // These errors may affect only this key or its partition.
             Some(
@@ -292,7 +294,7 @@ impl Backlog {
         };
         if is_due && self.writes >= MIN_WRITES {
             self.stage = Stage::Delivering(Box::new(Delivery {
-                window_rows: MAX_WINDOW_ROWS,
+                window_rows: BASE_WINDOW_ROWS,
                 probe_after_us: RESEND_AFTER_US,
                 pace: Pace::new(local.cx),
                 ..Delivery::default()
@@ -316,7 +318,9 @@ impl Backlog {
         if delivery.next_tick_at <= now {
             delivery.next_tick_at = now + NOTICE_INTERVAL_US;
             delivery.retry_unanswered(local, peer);
-            delivery.window_rows = MAX_WINDOW_ROWS.min(delivery.window_rows + WINDOW_STEP_ROWS);
+            if delivery.window_rows < BASE_WINDOW_ROWS {
+                delivery.window_rows = BASE_WINDOW_ROWS.min(delivery.window_rows + WINDOW_STEP_ROWS);
+            }
             if delivery.has_work() && !delivery.pace.is_behind(now) {
                 send_notice(local.cx, peer, peer);
             }
@@ -359,6 +363,18 @@ impl Delivery {
         local.store.scan(local.cx, ScanRange::Keys(keys), None, ScanWaiter::CatchUp(number, peer));
     }
 
+    /// Changes the window by one row, after the peer has stored a row in `elapsed_us`.
+    fn adapt_window(&mut self, elapsed_us: u64) {
+        let round_trip_us = self.round_trip_us.unwrap_or(elapsed_us).min(elapsed_us);
+        self.round_trip_us = Some(round_trip_us);
+        if elapsed_us - round_trip_us > TARGET_DELAY_US.max(round_trip_us / 4) {
+            self.window_rows -= usize::from(self.window_rows > BASE_WINDOW_ROWS);
+        } else if self.window_rows >= BASE_WINDOW_ROWS && self.in_flight.len() >= self.window_rows / 2 {
+            // A window that is not used says nothing about the peer, and would allow a burst later.
+            self.window_rows = MAX_WINDOW_ROWS.min(self.window_rows + 1);
+        }
+    }
+
     /// Queues a row that is no longer in flight again, and reduces the window.
     fn retry(&mut self, row: Row) {
         self.window_rows = self.window_rows.min(self.in_flight.len());
@@ -389,9 +405,7 @@ impl Delivery {
     }
 
     fn send_rows(&mut self, local: &mut ShardContext<'_>, peer: NodeId) {
-        let link_rows =
-            NEARBY_WINDOW_ROWS.max((self.round_trip_us.unwrap_or(0) / ROUND_TRIP_US_PER_ROW) as usize);
-        while self.in_flight.len() < self.window_rows.min(link_rows)
+        while self.in_flight.len() < self.window_rows
             && self.in_flight_bytes < MAX_WINDOW_BYTES
             && let Some(row) = self.unsent.pop_front()
         {

@@ -1,6 +1,6 @@
 //! Tests for catching up after an outage in a cluster without fallbacks. C is the owner that misses writes.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use gramme_api::{ClientPut, Response};
@@ -15,7 +15,7 @@ use crate::health::run_exchanges;
 use crate::peers::SECOND;
 
 const KEYS: usize = 80;
-/// The number of repairs in flight to a nearby peer.
+/// The initial number of repairs in flight.
 const WINDOW: usize = 64;
 
 fn numbered(number: usize) -> Key {
@@ -203,7 +203,8 @@ fn rows_are_sent_again_if_replies_are_lost() {
     let mut harness = with_missed_writes(LIMITS);
     reconnect(&mut harness);
     harness.sent.clear();
-    for rows in [1, KEYS] {
+    // The reply to the probe lets the unsent rows through.
+    for rows in [1 + KEYS - WINDOW, WINDOW] {
         wait_while_alive(&mut harness, 1);
         assert_eq!(answer_repairs(&mut harness, ReplicaStatus::DoneSynced).len(), rows);
     }
@@ -223,7 +224,7 @@ fn rejected_probe_reveals_lost_rows() {
 #[test]
 fn second_long_silence_is_probed_too() {
     let mut harness = with_missed_writes(LIMITS);
-    for number in KEYS..6 * KEYS {
+    for number in KEYS..12 * KEYS {
         harness.step(Input::PeerDown(C));
         write(&mut harness, ClientPut { key: numbered(number), ..client_put("v") });
     }
@@ -252,7 +253,11 @@ fn slow_replies_count_as_progress_and_cause_few_copies() {
         harness.acknowledge(C, id, ReplicaStatus::DoneSynced);
     }
     assert_eq!(harness.replica.stats().catch_up_keys_delivered, 5);
-    assert_eq!(recipients(&harness, "Repair").len(), KEYS + 2, "each row once, and two probes");
+    let keys = harness.sent.iter().filter_map(|(.., message)| match message {
+        PeerMessage::Repair(repair) => Some(&repair.key),
+        _ => None,
+    });
+    assert_eq!(keys.clone().count(), BTreeSet::from_iter(keys).len() + 2, "each row once, and two probes");
 }
 
 #[test]
@@ -275,12 +280,18 @@ fn write_that_fails_during_delivery_is_delivered() {
 }
 
 #[test]
-fn window_grows_with_round_trip_time() {
-    for (round_trip_us, sent) in [(1_000, WINDOW + 1), (80_000, KEYS)] {
-        let mut harness = with_missed_writes(LIMITS);
-        reconnect(&mut harness);
-        harness.now += round_trip_us;
-        harness.acknowledge(C, harness.last_id("Repair"), ReplicaStatus::DoneSynced);
+fn window_grows_only_while_rows_do_not_queue() {
+    let mut harness = with_missed_writes(LIMITS);
+    reconnect(&mut harness);
+    let repairs = harness.sent.iter().filter(|(.., message)| message.name() == "Repair");
+    let ids: Vec<_> = repairs.map(|(_, id, _)| *id).collect();
+    // The time between the replies, and the window after each.
+    let replies = [(80_000, 1), (0, 2), (20_000, 3), (1, 2), (0, 1), (0, 0), (0, 0)];
+    let mut sent = WINDOW;
+    for (answered, (delay_us, growth)) in replies.into_iter().enumerate() {
+        harness.now += delay_us;
+        harness.acknowledge(C, ids[answered], ReplicaStatus::DoneSynced);
+        sent = sent.max(answered + 1 + WINDOW + growth);
         assert_eq!(recipients(&harness, "Repair").len(), sent);
     }
 }
