@@ -120,6 +120,29 @@ pub(crate) fn wait_until_idle_within(processes: &[u32], timeout: Duration) -> an
     Ok(())
 }
 
+/// The CPU time of all cores of this machine since it has started, in clock ticks.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct CpuTicks {
+    /// The time that the hypervisor has withheld.
+    stolen: u64,
+    total: u64,
+}
+
+impl CpuTicks {
+    pub(crate) fn read() -> anyhow::Result<Self> {
+        let stat = fs::read_to_string("/proc/stat")?;
+        let ticks = stat.split_whitespace().skip(1).take(8).map(str::parse::<u64>);
+        let ticks = ticks.collect::<Result<Vec<u64>, _>>()?;
+        let stolen = *ticks.get(7).context("/proc/stat has no steal time")?;
+        Ok(Self { stolen, total: ticks.iter().sum() })
+    }
+
+    pub(crate) fn steal_percent_since(self, earlier: Self) -> f64 {
+        let total = self.total.saturating_sub(earlier.total).max(1);
+        self.stolen.saturating_sub(earlier.stolen) as f64 * 100.0 / total as f64
+    }
+}
+
 /// Returns the bytes that all processes have sent over the loopback interface, including packet headers.
 pub(super) fn loopback_bytes() -> anyhow::Result<u64> {
     let interfaces = fs::read_to_string("/proc/net/dev")?;

@@ -14,7 +14,7 @@ use gramme_testkit::TestCluster;
 use gramme_testkit::processes::rss_bytes;
 use xtask::run::markdown;
 
-use super::common::{median, wait_until_idle};
+use super::common::{CpuTicks, median, wait_until_idle};
 use super::dataset::{self, key, random_value};
 use super::load::{Completion, Connections, Request, quantiles};
 use super::servers::{Cluster, Program};
@@ -112,7 +112,7 @@ fn measure(cluster: &Cluster, seconds: u32) -> anyhow::Result<Run> {
         latencies: quantiles(completions.iter()),
         failed: errors.len(),
         megabytes: resident as f64 / 1e6 / processes.len() as f64,
-        steal_percent: last.steal_percent_since(&first),
+        steal_percent: last.cpu.steal_percent_since(first.cpu),
     };
     if windows > 1 {
         let snapshots: Vec<Snapshot> = [first].into_iter().chain(between).chain([last]).collect();
@@ -158,9 +158,7 @@ fn window_start(started_at: Instant, window: u32) -> Instant {
 /// The counters of the machine and of all Gramme nodes at one time.
 #[derive(Default)]
 struct Snapshot {
-    /// The CPU time that the hypervisor has withheld from this machine, in clock ticks.
-    stolen_ticks: u64,
-    total_ticks: u64,
+    cpu: CpuTicks,
     /// The sum of each series in `/metrics` over all nodes.
     series: BTreeMap<String, f64>,
     /// The table files of the storage engines. Only a compaction removes one.
@@ -169,11 +167,7 @@ struct Snapshot {
 
 impl Snapshot {
     fn take(cluster: &Cluster) -> anyhow::Result<Self> {
-        let stat = fs::read_to_string("/proc/stat")?;
-        let ticks = stat.split_whitespace().skip(1).take(8).map(str::parse::<u64>);
-        let ticks = ticks.collect::<Result<Vec<u64>, _>>()?;
-        let stolen_ticks = *ticks.get(7).context("/proc/stat has no steal time")?;
-        let mut snapshot = Self { stolen_ticks, total_ticks: ticks.iter().sum(), ..Self::default() };
+        let mut snapshot = Self { cpu: CpuTicks::read()?, ..Self::default() };
         if let Some(dev) = cluster.gramme() {
             (0..dev.nodes()).try_for_each(|at| snapshot.add_node(dev, at))?;
         }
@@ -195,11 +189,6 @@ impl Snapshot {
     fn increase_since(&self, earlier: &Self, series: &str) -> f64 {
         let value = |snapshot: &Self| snapshot.series.get(series).copied().unwrap_or_default();
         value(self) - value(earlier)
-    }
-
-    fn steal_percent_since(&self, earlier: &Self) -> f64 {
-        let total = self.total_ticks.saturating_sub(earlier.total_ticks).max(1);
-        self.stolen_ticks.saturating_sub(earlier.stolen_ticks) as f64 * 100.0 / total as f64
     }
 
     /// Returns the number of event loop stalls for each cause that has any, the most frequent first.
@@ -249,7 +238,7 @@ fn print_windows(name: &str, completions: &[Completion], started_at: Instant, sn
             format!("{p99:.1}"),
             format!("{p999:.1}"),
             format!("{max:.1}"),
-            format!("{:.1}", after.steal_percent_since(before)),
+            format!("{:.1}", after.cpu.steal_percent_since(before.cpu)),
             increase("checkpoints_total"),
             before.tables.difference(&after.tables).count().to_string(),
             increase("anti_entropy_exchanges_total"),

@@ -11,6 +11,7 @@ use parking_lot::{Mutex, MutexGuard};
 use serde::Deserialize;
 
 use super::connections::Failure;
+use crate::bench::common::CpuTicks;
 
 pub(super) const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 /// The name of the periods between events.
@@ -106,6 +107,8 @@ pub(super) struct Sample {
     pub(super) results: Results,
     /// The usage of the nodes that responded.
     pub(super) nodes: Vec<Usage>,
+    /// The share of the CPU time since the previous sample that the hypervisor has withheld from this machine.
+    pub(super) steal_percent: f64,
 }
 
 impl Sample {
@@ -134,6 +137,8 @@ pub(super) struct Record {
     pub(super) errors: Vec<anyhow::Error>,
     /// The results since the last sample.
     current: Results,
+    /// The CPU time at the last sample.
+    cpu: CpuTicks,
     started_at: Option<Instant>,
 }
 
@@ -217,10 +222,17 @@ impl Recorder {
         let nodes = nodes.iter().filter_map(|node| node.usage().ok()).collect();
         let mut record = self.lock();
         record.peak_disk_bytes = record.peak_disk_bytes.max(disk_bytes);
-        let sample = Sample { end: record.elapsed(), results: std::mem::take(&mut record.current), nodes };
+        let cpu = CpuTicks::read().unwrap_or(record.cpu);
+        let steal_percent = cpu.steal_percent_since(std::mem::replace(&mut record.cpu, cpu));
+        let sample = Sample {
+            end: record.elapsed(),
+            results: std::mem::take(&mut record.current),
+            nodes,
+            steal_percent,
+        };
         println!(
             "{:5} s      {:6} operations  p50 {:7.1} ms  p99 {:7.1} ms  failed {:4}  memory {:4} MB  disk {:?} MB  files {:4}  \
-             keys {}",
+             keys {}  steal {steal_percent:.0} %",
             sample.end.as_secs(),
             sample.results.latencies.len(),
             sample.results.quantile_ms(0.5),

@@ -380,7 +380,12 @@ mod tests {
                 object_bytes: 2_100 * MB,
                 seen_set_bytes: 295_000,
             };
-            record.samples.push(Sample { end: Duration::from_secs(second), results, nodes: vec![usage] });
+            record.samples.push(Sample {
+                end: Duration::from_secs(second),
+                results,
+                nodes: vec![usage],
+                steal_percent: 0.0,
+            });
         }
         record
     }

@@ -19,7 +19,7 @@ use xtask::run::root;
 use super::application::{Client, JOURNAL_TIME};
 use super::connections::Connections;
 use super::events::{Operator, STEP_TIMEOUT};
-use super::record::{Replication, Tolerance};
+use super::record::{Replication, Sample, Tolerance};
 
 pub(super) const ROUND_TRIP: Duration = Duration::from_millis(80);
 /// The indexes of each site's nodes.
@@ -32,6 +32,9 @@ const LOSSY: LinkConditions = LinkConditions { loss: 5, ..HEALTHY };
 const BROKEN: LinkConditions = LinkConditions { loss: 100, ..HEALTHY };
 /// The number of sessions that both sites have before an event, and that one of them deletes during it.
 const SHARED_SESSIONS: usize = 100;
+/// The steal time from which the latencies of a sample say more about the hypervisor than about the nodes. If it pauses the
+/// machine for this share of the time, it delays as many operations as a stall may.
+const MAX_STEAL_PERCENT: f64 = 10.0;
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum SiteEvent {
@@ -130,11 +133,20 @@ impl Sites<'_, '_> {
         }
         // A brief stall of all requests, as when the link breaks, is too small a part of its event.
         let record = recorder.lock();
-        let stalls = record
-            .samples
-            .iter()
-            .filter(|sample| sample.results.quantile_ms(0.9) >= ROUND_TRIP.as_millis() as f64);
-        let stalls: Vec<_> = stalls.map(|sample| sample.end.as_secs()).collect();
+        let mut stalls = Vec::new();
+        for Sample { end, results, steal_percent, .. } in &record.samples {
+            if results.quantile_ms(0.9) < ROUND_TRIP.as_millis() as f64 {
+                continue;
+            }
+            if *steal_percent < MAX_STEAL_PERCENT {
+                stalls.push(end.as_secs());
+            } else {
+                println!(
+                    "ignored the stall before second {}, with {steal_percent:.0} % of steal time",
+                    end.as_secs()
+                );
+            }
+        }
         ensure!(
             stalls.is_empty(),
             "a tenth of the operations took as long as a round trip before the seconds {stalls:?}"
