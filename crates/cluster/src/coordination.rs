@@ -14,6 +14,12 @@
 //! (`coordinator/src/route.rs`). The claims of unreachable nodes are ignored, which is what gives up atomicity in a
 //! failover.
 //!
+//! # Zones
+//!
+//! With `coordinator=zone`, a node runs the puts from another zone only if no owner there is a better choice. Its claim says
+//! whether that may be the case. Otherwise it does not apply to those puts, so a handover within a site does not wait for the
+//! claims of the other site. Nor does a node claim the puts of a zone that it does not reach, because it receives none.
+//!
 //! # Degraded nodes
 //!
 //! A [degraded](crate::degradation) node hands over its keys in the same way. If the cause is its network, its messages may
@@ -82,6 +88,8 @@ pub struct Route {
     pub claim: Claim,
     /// The layout to which the claim refers.
     pub layout: LayoutId,
+    /// Whether the claim includes the puts from this node's zone, if that zone has its own coordinators.
+    pub covers_zone: bool,
 }
 
 /// A state that a peer was asked to acknowledge.
@@ -186,6 +194,19 @@ fn has_lasted(since: &mut Option<Instant>, condition: bool, now: Instant, timeou
     since.is_some_and(|since| now.since(since) >= timeout_us)
 }
 
+/// Returns the lowest number of owners that serve the reads of a partition, for each zone.
+fn min_owners_by_zone(layout: &Layout) -> BTreeMap<String, usize> {
+    let mut min_owners: BTreeMap<_, _> =
+        layout.members().iter().map(|member| (member.zone.clone(), usize::MAX)).collect();
+    for partition in layout.partitions() {
+        let owners: Vec<_> = layout.read_owners(partition).filter_map(|owner| layout.member(owner)).collect();
+        for (zone, min) in &mut min_owners {
+            *min = owners.iter().filter(|owner| owner.zone == *zone).count().min(*min);
+        }
+    }
+    min_owners
+}
+
 /// This node's phase, and its routes to all members and connected nodes.
 #[derive(Debug)]
 pub struct Coordination {
@@ -200,6 +221,8 @@ pub struct Coordination {
     sequence: u64,
     /// The layout for which the routes were computed.
     layout: LayoutId,
+    /// The result of [`min_owners_by_zone`] for that layout, or empty before the first update.
+    min_owners: BTreeMap<String, usize>,
     /// Whether a phase or a path has changed since [`Self::update_routes`] last returned.
     has_changed: bool,
     connecting_since: Option<Instant>,
@@ -216,6 +239,7 @@ impl Coordination {
             has_input: false,
             sequence: 0,
             layout,
+            min_owners: BTreeMap::new(),
             has_changed: false,
             connecting_since: None,
             timer: None,
@@ -305,7 +329,8 @@ impl Coordination {
 
     /// Recomputes the routes and this node's phase. `is_eligible` says whether all local replicas count toward quorums.
     ///
-    /// Returns `true` if some keys may now have another coordinator. Takes O(S log S) time for S nodes.
+    /// Returns `true` if some keys may now have another coordinator. Takes O(S log S) time for S nodes. A new layout
+    /// also takes time for each of its partitions.
     pub fn update_routes(
         &mut self,
         cx: &StepContext,
@@ -344,10 +369,12 @@ impl Coordination {
             link.lossy = lossy_heartbeat.map(|heartbeat| Lossy { process: heartbeat.process, since });
             let is_ignored = is_lossy && now.since(since) >= LOSSY_TIMEOUT_US;
             // A claim toward an earlier process of this node may have been raised since.
-            let (claim, claimed_layout) = match link.peer_state().filter(|_| link.has_acked(cx, 0)) {
+            let state = link.peer_state().filter(|_| link.has_acked(cx, 0));
+            let covers_zone = state.is_some_and(|state| state.covers_zone);
+            let (claim, claimed_layout) = match state {
                 _ if path != Path::Direct || is_ignored => (Claim::Nothing, layout.id()),
                 Some(state) => (state.claim, state.layout),
-                None => (Claim::Failover, layout.id()),
+                None => (Claim::Everything, layout.id()),
             };
             let is_stuck =
                 has_lasted(&mut link.behind_since, claimed_layout < layout.id(), now, LAYOUT_TIMEOUT_US);
@@ -355,11 +382,14 @@ impl Coordination {
             let phase = phase.unwrap_or(link.route.phase);
             let phase = if is_lossy { phase.max(Phase::Degraded) } else { phase };
             self.has_changed |= (path, phase) != (link.route.path, link.route.phase);
-            link.route = Route { path, phase, claim, layout };
+            link.route = Route { path, phase, claim, layout, covers_zone };
         }
         self.update_phase(cx, is_eligible, peers.is_degraded(cx.local_id()));
-        std::mem::take(&mut self.has_changed)
-            | (std::mem::replace(&mut self.layout, layout.id()) != layout.id())
+        let is_new_layout = std::mem::replace(&mut self.layout, layout.id()) != layout.id();
+        if is_new_layout || self.min_owners.is_empty() {
+            self.min_owners = min_owners_by_zone(layout);
+        }
+        std::mem::take(&mut self.has_changed) || is_new_layout
     }
 
     fn update_links(&mut self, local_id: NodeId, layout: &Layout, peers: &Peers) {
@@ -436,21 +466,42 @@ impl Coordination {
         self.has_changed |= std::mem::replace(&mut self.phase, phase) != phase;
     }
 
+    /// Returns the zones whose puts this node may coordinate, although each zone has its own coordinators.
+    fn covered_zones<'a>(&self, local_id: NodeId, layout: &'a Layout) -> BTreeSet<&'a str> {
+        let mut passed_over: BTreeMap<&str, usize> = BTreeMap::new();
+        for member in layout.members() {
+            let Route { path, phase, .. } = self.route(member.id);
+            *passed_over.entry(&member.zone).or_default() +=
+                usize::from(path == Path::None || phase > self.phase);
+        }
+        passed_over.retain(|zone, count| self.min_owners.get(*zone).is_none_or(|owners| *count >= *owners));
+        passed_over.into_keys().chain(layout.member(local_id).map(|member| &*member.zone)).collect()
+    }
+
     /// Sends each peer this node's state, if it has changed or has not been acknowledged.
     ///
     /// `is_drained` says whether the puts have ended that this node started under earlier routes and no longer
     /// coordinates. `awaited` has the stopping peers to which this node has forwarded puts that have no reply yet.
-    pub fn announce(&mut self, cx: &mut StepContext, is_drained: bool, awaited: &BTreeSet<NodeId>) {
+    pub fn announce(
+        &mut self,
+        cx: &mut StepContext,
+        layout: &Layout,
+        is_drained: bool,
+        awaited: &BTreeSet<NodeId>,
+    ) {
+        let covered_zones = self.covered_zones(cx.local_id(), layout);
         let unreachable: Vec<NodeId> =
             self.links.iter().filter(|(_, link)| !link.is_direct()).map(|(node, _)| *node).collect();
         let state_toward = |(node, link): (&NodeId, &Link)| {
             let claim = match (self.phase, link.route) {
                 (Phase::Stopping, _) => Claim::Nothing,
-                (_, Route { path: Path::None, .. }) => Claim::Failover,
+                (_, Route { path: Path::None, .. }) => Claim::Everything,
                 (ours, Route { phase: theirs, .. }) if ours == theirs => Claim::Share,
                 (ours, Route { phase: theirs, .. }) if ours < theirs => Claim::Everything,
                 _ => Claim::Nothing,
             };
+            let covers_zone = link.route.path != Path::None
+                && layout.member(*node).is_none_or(|member| covered_zones.contains(&*member.zone));
             let relay = |(member, sequence): (&NodeId, &u64)| {
                 let probed = self.links.get(member).filter(|probed| probed.is_direct())?;
                 probed.has_acked(cx, *sequence).then_some((*member, probed.route.phase))
@@ -462,6 +513,7 @@ impl Coordination {
                 phase: self.phase,
                 claim: if is_drained { claim } else { claim.max(link.state.claim) },
                 layout: if is_drained { self.layout } else { link.state.layout },
+                covers_zone: covers_zone || !is_drained && link.state.covers_zone,
                 unreachable: listed.iter().copied().filter(is_unreachable).collect(),
                 is_asking,
                 relays: link.probes.iter().filter_map(relay).collect(),
@@ -473,7 +525,7 @@ impl Coordination {
         let now = cx.now.monotonic;
         let mut is_pending = self.connecting_since.is_some();
         for ((node, link), state) in self.links.iter_mut().zip(states) {
-            if state.claim > link.state.claim {
+            if state.claim > link.state.claim || state.covers_zone && !link.state.covers_zone {
                 // This node may already be running the additional puts.
                 link.in_flight = None;
             }

@@ -127,16 +127,15 @@ impl<'a> Ranking<'a> {
 
     /// Returns `true` if `owner` may be running puts of the key.
     fn is_claimed_by(&self, owner: NodeId) -> bool {
-        let Route { claim, layout, .. } = self.route(owner);
+        let Route { claim, layout, covers_zone, .. } = self.route(owner);
         match claim {
             _ if planted!(IgnoreClaims) => false,
+            _ if self.is_remote(owner) && !self.is_remote(self.local_id) && !covers_zone => false,
             Claim::Nothing => false,
             Claim::Share => {
                 layout < self.cluster.map.epoch(self.partition) && !planted!(IgnoreClaimedLayout)
                     || self.position(owner) < self.position(self.local_id)
             }
-            // Each interruption of a bad link between sites causes such a claim, which must not stop the other site.
-            Claim::Failover => !self.is_remote(owner) || self.is_remote(self.local_id),
             Claim::Everything => true,
         }
     }

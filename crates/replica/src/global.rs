@@ -89,7 +89,8 @@ impl GlobalStep<'_> {
                 awaited.extend(coordinator.forwarded_to().filter(is_stopping));
             }
         });
-        self.cluster.coordination.announce(&mut self.shard.cx, is_drained, &awaited);
+        let ClusterState { coordination, map, .. } = self.cluster;
+        coordination.announce(&mut self.shard.cx, map.layout(), is_drained, &awaited);
     }
 
     fn next_task(&mut self) -> Option<GlobalTask> {

@@ -186,6 +186,7 @@ fn coordination() -> PeerMessage {
         phase: Phase::Starting,
         claim: Claim::Share,
         layout: LayoutId::new(1, 9),
+        covers_zone: true,
         unreachable: vec![NodeId(2)],
         is_asking: true,
         relays: vec![(NodeId(3), Phase::Stopping)],

@@ -541,11 +541,62 @@ fn degraded_node_hands_over_put_that_waits_for_its_disk() {
 }
 
 #[test]
-fn failover_at_other_site_does_not_block_coordinator_of_zone() {
+fn claim_of_other_site_blocks_zone_only_if_it_covers_zone() {
+    // The claim of an earlier phase, and one that refers to an older layout.
+    for claim in [Claim::Everything, Claim::Share] {
+        let mut owner = ranked([C, LOCAL_ID, B]);
+        owner.set_coordinator(&crdt_key(), CoordinatorScope::Zone);
+        let state = CoordinationState { claim, ..CoordinationState::default() };
+        owner.receive(C, |sent| *sent = CoordinationState { covers_zone: true, ..state.clone() });
+        owner.start_increment();
+        owner.assert_waiting();
+        owner.receive(C, |sent| *sent = state);
+        assert_eq!(owner.take_later_destination().0, LOCAL_ID);
+    }
+}
+
+#[test]
+fn claim_covers_other_site_only_while_no_owner_there_is_preferred() {
+    let mut owner = Owner { harness: at_two_sites(2), key: crdt_key() };
+    let covers_zone = |owner: &Owner, peer| owner.announced[&peer].state.covers_zone;
+    for peer in [B, C, D] {
+        owner.receive(peer, |_| {});
+    }
+    assert_eq!([B, C, D].map(|peer| covers_zone(&owner, peer)), [true, false, false]);
+    owner.receive(C, |state| state.phase = Phase::Starting);
+    assert_eq!((owner.claim_toward(C), covers_zone(&owner, C)), (Claim::Everything, false));
+    owner.receive(D, |state| state.phase = Phase::Degraded);
+    assert_eq!([C, D].map(|peer| covers_zone(&owner, peer)), [true, true]);
+
+    owner.receive(C, |state| state.phase = Phase::Starting);
+    owner.step(Input::PeerSuspect(D));
+    owner.receive(B, |state| state.unreachable = vec![D]);
+    owner.receive(C, |state| {
+        state.phase = Phase::Starting;
+        state.unreachable = vec![D];
+    });
+    assert_eq!([C, D].map(|peer| covers_zone(&owner, peer)), [true, false]);
+}
+
+#[test]
+fn claim_covers_other_site_until_its_puts_have_ended() {
     let mut owner = ranked([C, LOCAL_ID, B]);
     owner.set_coordinator(&crdt_key(), CoordinatorScope::Zone);
-    owner.receive(C, |state| state.claim = Claim::Failover);
-    assert_eq!(owner.route_increment(), LOCAL_ID);
+    owner.receive(C, |state| {
+        state.phase = Phase::Starting;
+        state.claim = Claim::Nothing;
+    });
+    owner.receive_forward(C, LOCAL_ID);
+    let (_, id) = owner.take_destination();
+    owner.receive(C, |_| {});
+    owner.wait(MAX_BACKOFF_US);
+    assert!(owner.announced[&C].state.covers_zone);
+    owner.commit_all();
+    for peer in [B, C] {
+        owner.acknowledge(peer, id, ReplicaStatus::DoneSynced);
+    }
+    owner.wait(MAX_BACKOFF_US);
+    assert!(!owner.announced[&C].state.covers_zone);
 }
 
 #[test]
@@ -698,7 +749,7 @@ fn raised_claim_does_not_wait_for_acknowledgment_of_previous_state() {
     owner.silent_peers.push(B);
     owner.step(Input::PeerSuspect(B));
     owner.receive(C, |state| state.unreachable = vec![B]);
-    assert_eq!(owner.announced[&B].state.claim, Claim::Failover);
+    assert_eq!(owner.announced[&B].state.claim, Claim::Everything);
 }
 
 /// The peer ignores states with lower numbers than one that the process sent before it was reverted.

@@ -22,6 +22,8 @@ messages! {
         pub claim: Claim,
         /// The layout to which the claim refers.
         pub layout: LayoutId,
+        /// Whether the claim includes the puts from the recipient's zone, if that zone has its own coordinators.
+        pub covers_zone: bool,
         /// The members that the sender does not reach directly, sorted. Unless `is_asking`, only those that the recipient
         /// asks about.
         pub unreachable: Vec<NodeId>,
@@ -67,13 +69,11 @@ pub enum Claim {
     Nothing,
     /// The keys for which the node ranks before the other one while both are in the same phase.
     Share,
-    /// All keys, because the node does not reach the other one.
-    Failover,
-    /// All keys, because the node is in an earlier phase.
+    /// All keys, because the node is in an earlier phase or does not reach the other one.
     Everything,
 }
 
 gramme_base::enums! {
     Phase { Serving = 0, Starting = 1, Stopping = 2, Degraded = 3 }
-    Claim { Nothing = 0, Share = 1, Everything = 2, Failover = 3 }
+    Claim { Nothing = 0, Share = 1, Everything = 2 }
 }
