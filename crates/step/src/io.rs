@@ -280,7 +280,7 @@ pub enum Effect {
         /// The key after which the scan starts.
         after: Option<HashedKey>,
         limit: usize,
-        /// Whether a client waits for the page. Other scans must not delay the reads of clients.
+        /// Background scans must not delay other reads.
         priority: Priority,
     },
     /// Read rows of secondary indexes, as of the last committed batch. The result is passed to [`Input::IndexRead`].

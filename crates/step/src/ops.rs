@@ -401,7 +401,7 @@ impl ScanWaiter {
         }
     }
 
-    /// Returns whether a client waits for this scan.
+    /// Returns the priority of this scan. Backups and exports compare ranges, and so are background work too.
     pub const fn priority(&self) -> Priority {
         match self {
             Self::ListKeys(_) | Self::RangeRead(_) => Priority::Foreground,

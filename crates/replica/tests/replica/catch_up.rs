@@ -296,6 +296,21 @@ fn window_grows_only_while_rows_do_not_queue() {
     }
 }
 
+/// A busy CPU delays these reads on a fast disk too.
+#[test]
+fn background_read_degrades_node_only_after_long_delay() {
+    let mut harness = with_missed_writes(LIMITS);
+    harness.held_reads = Some(Vec::new());
+    reconnect(&mut harness);
+    for degraded in [0, 1] {
+        for _ in 0..10 {
+            harness.run_beside_peers(1, 0);
+            harness.commit_all();
+        }
+        assert_eq!(harness.replica.stats().degraded, degraded);
+    }
+}
+
 #[test]
 fn pages_are_read_concurrently_in_disk_order() {
     let mut harness = with_missed_writes(LIMITS);

@@ -63,6 +63,8 @@ pub(crate) use summary::BucketFilter;
 
 /// The number of point reads that the scan of one page is assumed to cost.
 const READS_PER_SCAN: u64 = 10;
+/// The factor by which a scan with a low CPU priority may be slower on a busy node, although its disk is fast.
+const BACKGROUND_SLOWDOWN: u64 = 4;
 
 /// The data of one shard: its partitions, hints, object cache and tombstone GC state.
 #[derive(Debug)]
@@ -111,7 +113,11 @@ struct PendingScan {
 impl PendingScan {
     /// Returns the scan's duration on the scale of a point read, in microseconds.
     const fn latency_us(&self, now: Instant) -> u64 {
-        now.since(self.started_at) / self.reads
+        let slowdown = match self.scanner.priority() {
+            Priority::Foreground => 1,
+            Priority::Background => BACKGROUND_SLOWDOWN,
+        };
+        now.since(self.started_at) / self.reads / slowdown
     }
 }
 
