@@ -1,4 +1,4 @@
-//! Finds the nodes that are much slower than their peers. Such a node is *degraded*, and is chosen last for every role.
+//! Finds the nodes that are much slower than their peers. Such a node is *degraded*, and is chosen last.
 //!
 //! # Problem
 //!

@@ -234,8 +234,7 @@ impl ReadRouter {
                     },
                     hedge_delay: observed.hedge_delay(),
                     distance_us: if is_distant { round_trip_us } else { 0 },
-                    is_near: !is_distant
-                        && observed.fastest_us.is_some_and(|fastest| fastest < cx.limits.near_owner_us),
+                    is_near: observed.fastest_us.is_some_and(|fastest| fastest < cx.limits.near_owner_us),
                 });
             }
         }
@@ -319,8 +318,13 @@ impl ReadRouter {
             self.next_local_sample = now + MIN_LOCAL_SAMPLE_GAP_US;
             return None;
         }
-        let suitable =
-            || self.candidates.iter().filter(|candidate| candidate.is_near && !candidate.rank.is_avoided);
+        // An owner that was near may have become distant. In an overload, however, all peers in other zones look distant.
+        let best_peer = self.candidates.iter().find(|candidate| candidate.node != local_id);
+        let allows_distant = best_peer.is_some_and(|peer| peer.rank.is_distant);
+        let is_suitable = |Candidate { is_near, rank, .. }: &&Candidate| {
+            *is_near && !rank.is_avoided && (allows_distant || !rank.is_distant)
+        };
+        let suitable = || self.candidates.iter().filter(is_suitable);
         let own = suitable().find(|candidate| candidate.node == local_id)?;
         // Among equals, always choose the same peer, so that gets share requests. Each node prefers another one.
         let order = |candidate: &&Candidate| (candidate.rank, candidate.node.0.wrapping_sub(local_id.0));

@@ -21,8 +21,12 @@ fn stored() -> Object {
 
 /// Returns an owner that stores the key, and has measured a round trip of `latency_us` to both peers.
 fn owner(latency_us: u64) -> Harness {
+    owner_among([LOCAL_ID, B, C].map(Member::new), latency_us)
+}
+
+fn owner_among(members: [Member; 3], latency_us: u64) -> Harness {
     let limits = Limits { near_owner_us: NEAR_OWNER_US, read_repair_window_ms: 0, ..LIMITS };
-    let layout = Layout::new(1, 3, 3, [LOCAL_ID, B, C].map(Member::new).to_vec(), &[0, 1, 2].repeat(8));
+    let layout = Layout::new(1, 3, 3, members.to_vec(), &[0, 1, 2].repeat(8));
     let config = Config { layout: layout.expect("a valid layout"), ..config(3, limits) };
     let mut harness = start_with_config(config, StoredState::default());
     harness.verify_startup();
@@ -103,6 +107,23 @@ fn equal_digest_confirms_get() {
     reply(&mut harness, id, 0, vec![digest]);
     assert_eq!(found(&mut harness).owners, 2);
     assert_eq!(harness.replica.requests_in_flight(), 0);
+}
+
+#[test]
+fn owner_that_has_become_distant_confirms_only_if_no_other_is_closer() {
+    for (zones, is_local) in [(["a", "b", "c"], true), (["a", "a", "c"], false)] {
+        let members = std::array::from_fn(|at| Member::new([LOCAL_ID, B, C][at]).with_zone(zones[at]));
+        let mut harness = owner_among(members, 0);
+        for _ in 0..20 {
+            get_with(&mut harness, Quorum::All);
+            harness.now += 30_000;
+            answer_reads(&mut harness);
+            harness.take_response();
+        }
+        harness.degrade_peer(B);
+        get(&mut harness);
+        assert_eq!(harness.sent.iter().any(|(.., message)| message.name() == "ReadDigests"), is_local);
+    }
 }
 
 #[test]
