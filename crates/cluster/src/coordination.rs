@@ -18,7 +18,8 @@
 //!
 //! With `coordinator=zone`, a node runs the puts from another zone only if no owner there is a better choice. Its claim says
 //! whether that may be the case. Otherwise it does not apply to those puts, so a handover within a site does not wait for the
-//! claims of the other site. Nor does a node claim the puts of a zone that it does not reach, because it receives none.
+//! claims of the other site. In return, a node starts them only after the owners in that zone have acknowledged the wider claim.
+//! A node never claims the puts of a zone that it does not reach, because it receives none.
 //!
 //! # Degraded nodes
 //!
@@ -90,6 +91,8 @@ pub struct Route {
     pub layout: LayoutId,
     /// Whether the claim includes the puts from this node's zone, if that zone has its own coordinators.
     pub covers_zone: bool,
+    /// Whether this node's claim has begun to cover the node's zone, and the node may not know that yet.
+    pub ignores_claim: bool,
 }
 
 /// A state that a peer was asked to acknowledge.
@@ -109,6 +112,8 @@ struct Link {
     /// This node's latest state toward the peer, which may still have to be sent.
     state: CoordinationState,
     sequence: u64,
+    /// The sequence number of the state with which the claim last began to cover the peer's zone.
+    covering_sequence: u64,
     in_flight: Option<InFlight>,
     owes_ack: bool,
     received: Option<peer::Coordination>,
@@ -382,7 +387,7 @@ impl Coordination {
             let phase = phase.unwrap_or(link.route.phase);
             let phase = if is_lossy { phase.max(Phase::Degraded) } else { phase };
             self.has_changed |= (path, phase) != (link.route.path, link.route.phase);
-            link.route = Route { path, phase, claim, layout, covers_zone };
+            link.route = Route { path, phase, claim, layout, covers_zone, ..link.route };
         }
         self.update_phase(cx, is_eligible, peers.is_degraded(cx.local_id()));
         let is_new_layout = std::mem::replace(&mut self.layout, layout.id()) != layout.id();
@@ -525,7 +530,8 @@ impl Coordination {
         let now = cx.now.monotonic;
         let mut is_pending = self.connecting_since.is_some();
         for ((node, link), state) in self.links.iter_mut().zip(states) {
-            if state.claim > link.state.claim || state.covers_zone && !link.state.covers_zone {
+            let begins_to_cover = state.covers_zone && !link.state.covers_zone;
+            if state.claim > link.state.claim || begins_to_cover {
                 // This node may already be running the additional puts.
                 link.in_flight = None;
             }
@@ -536,6 +542,12 @@ impl Coordination {
                 link.state = state;
                 link.sequence = self.sequence;
             }
+            if begins_to_cover {
+                link.covering_sequence = link.sequence;
+            }
+            let can_acknowledge = link.is_direct() && link.lossy.is_none();
+            link.route.ignores_claim =
+                can_acknowledge && link.state.covers_zone && !link.has_acked(cx, link.covering_sequence);
             is_pending |= link.route.path == Path::Unknown || link.route.layout < self.layout;
             is_pending |= link.lossy.is_some() && link.route.claim != Claim::Nothing;
             if !link.is_connected {

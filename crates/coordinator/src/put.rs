@@ -193,10 +193,10 @@ impl PendingPut {
         self.write().is_some() && self.fsm.is_pending(node)
     }
 
-    /// Returns `true` if the put has reached its quorum or failed, and waits for no replica but `local_id`.
-    pub(crate) fn is_replicated_elsewhere(&self, local_id: NodeId) -> bool {
+    /// Returns `true` if the put has reached its quorum or failed, and waits for no replica that `is_needed`.
+    pub(crate) fn is_replicated(&self, is_needed: impl Fn(NodeId) -> bool) -> bool {
         self.fsm.has_responded()
-            && self.fsm.participants().all(|node| node == local_id || !self.fsm.is_pending(node))
+            && !self.fsm.participants().any(|node| self.fsm.is_pending(node) && is_needed(node))
     }
 
     /// Assigns fallbacks, possibly including this node, to the positions of unresponsive owners.

@@ -578,6 +578,45 @@ fn claim_covers_other_site_only_while_no_owner_there_is_preferred() {
     assert_eq!([C, D].map(|peer| covers_zone(&owner, peer)), [true, false]);
 }
 
+/// C may have begun to serve, and ignores this node's claim until it learns that the claim covers its zone.
+#[test]
+fn put_of_other_site_waits_until_its_owners_know_claim() {
+    let mut owner = ranked([C, LOCAL_ID, B]);
+    owner.set_coordinator(&crdt_key(), CoordinatorScope::Zone);
+    owner.silent_peers.push(C);
+    owner.receive(C, |state| {
+        state.phase = Phase::Starting;
+        state.claim = Claim::Nothing;
+    });
+    owner.receive_forward(C, LOCAL_ID);
+    assert_eq!(owner.take_forward_error(), Some(not_coordinator(LOCAL_ID)));
+    owner.receive_state(C);
+    owner.wait(1);
+    owner.receive_forward(C, LOCAL_ID);
+    assert_eq!(owner.take_destination().0, LOCAL_ID);
+}
+
+#[test]
+fn handover_within_site_does_not_wait_for_replicas_at_other_site() {
+    for (scope, claim) in
+        [(CoordinatorScope::Zone, Claim::Share), (CoordinatorScope::Cluster, Claim::Everything)]
+    {
+        let mut owner = ranked([B, LOCAL_ID, C]);
+        owner.set_coordinator(&crdt_key(), scope);
+        owner.receive(B, |state| {
+            state.phase = Phase::Starting;
+            state.claim = Claim::Nothing;
+        });
+        owner.start_increment();
+        let (_, id) = owner.take_destination();
+        owner.commit_all();
+        owner.receive(B, |_| {});
+        assert_eq!(owner.claim_toward(B), Claim::Everything);
+        owner.acknowledge(B, id, ReplicaStatus::DoneSynced);
+        assert_eq!(owner.claim_toward(B), claim);
+    }
+}
+
 #[test]
 fn claim_covers_other_site_until_its_puts_have_ended() {
     let mut owner = ranked([C, LOCAL_ID, B]);
