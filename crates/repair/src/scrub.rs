@@ -66,6 +66,8 @@ const POLL_INTERVAL_MS: u64 = 1_000;
 /// The maximum number of concurrent scans for garbage (sweeps). Each page of rows waits for the commit log, so
 /// a single sweep would slow down as the write load rises.
 const MAX_SWEEPS: usize = 4;
+/// The lag from which sweeps get as much CPU time as clients, so that garbage cannot grow without limit, in microseconds.
+const MAX_SWEEP_LAG_US: u64 = 60_000_000;
 /// The bytes that the scrub charges to its rate limit for each scanned row, in addition to the row's size.
 const ROW_COST_BYTES: u64 = 256;
 /// The maximum number of Merkle leaves that the scrub queues for a recheck because their rows did not match
@@ -328,6 +330,8 @@ impl Scrub {
             debug_assert!(at > local.cx.now.monotonic, "a sweep is due but has not started");
             local.cx.timers.set(at, Timer::Sweep);
         }
+        let lag_us = local.store.next_sweep_at().map_or(0, |at| local.cx.now.monotonic.since(at));
+        let is_urgent = lag_us >= MAX_SWEEP_LAG_US || local.cx.disk_pressure != DiskPressure::Normal;
         for (id, cursor) in &mut self.cursors {
             if cursor.requested_at_change.is_none() && (cursor.is_sweep || has_tokens) {
                 let partition = cursor.partition;
@@ -336,7 +340,9 @@ impl Scrub {
                 let first = map.leaf_range(partition, cursor.leaf).0;
                 let last = map.leaf_range(partition, cursor.last).1;
                 let rows = ScanRange::Range { partition, first, last };
-                local.store.scan(local.cx, rows, cursor.after.clone(), ScanWaiter::Scrub(*id));
+                let priority =
+                    if cursor.is_sweep && is_urgent { Priority::Foreground } else { Priority::Background };
+                local.store.scan(local.cx, rows, cursor.after.clone(), ScanWaiter::Scrub(*id, priority));
             }
         }
     }

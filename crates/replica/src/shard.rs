@@ -439,7 +439,7 @@ impl Shard {
             ScanWaiter::ListKeys(scan) => local.on_list_page(scan, result),
             ScanWaiter::RangeRead(scan) => local.on_range_read_page(scan, result),
             ScanWaiter::Handoff(pass, target) => handoff.on_page(local, pass, target, result),
-            ScanWaiter::Scrub(scan_id) => scrub.on_page(local, scan_id, result),
+            ScanWaiter::Scrub(scan_id, _) => scrub.on_page(local, scan_id, result),
             ScanWaiter::Leaf { comparison_id, peer, .. } => {
                 anti_entropy.on_leaf_page(local, peer, comparison_id, result);
             }

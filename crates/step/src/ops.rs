@@ -237,7 +237,7 @@ pub enum ScanWaiter {
     /// A read of rows that a peer has missed, identified by its ID and the peer.
     CatchUp(u64, NodeId),
     /// The background scrub that is waiting for a page of scanned rows, with the ID of its cursor.
-    Scrub(u64),
+    Scrub(u64, Priority),
     /// The deletion of a partition that this node no longer owns, which is waiting for the next page of rows
     /// to delete.
     Dropping(PartitionId),
@@ -405,10 +405,10 @@ impl ScanWaiter {
     pub const fn priority(&self) -> Priority {
         match self {
             Self::ListKeys(_) | Self::RangeRead(_) => Priority::Foreground,
+            Self::Scrub(_, priority) => *priority,
             Self::Handoff(..)
             | Self::Leaf { .. }
             | Self::CatchUp(..)
-            | Self::Scrub(_)
             | Self::Dropping(_)
             | Self::IndexPass
             | Self::CompareRange(_) => Priority::Background,

@@ -19,13 +19,15 @@ use crate::peers::*;
 #[derive(Default)]
 struct Writer {
     counters: BTreeMap<PartitionId, u64>,
+    /// The time that each write takes to arrive, in milliseconds.
+    delay_ms: u64,
 }
 
 impl Writer {
     /// Delivers a value that expires in a second if `expires` is set, and otherwise a tombstone.
     fn write(&mut self, harness: &mut Harness, key: Key, expires: bool) {
         let partition = harness.partition_of(&key);
-        let now = (WALL_CLOCK_US + harness.now) / 1_000;
+        let now = (WALL_CLOCK_US + harness.now) / 1_000 - self.delay_ms;
         let counter = self.counters.entry(partition).or_default();
         *counter += 1;
         let sibling = Sibling {
@@ -160,25 +162,74 @@ fn backlog_of_outage_is_reported_and_then_collected() {
     }
 }
 
-#[test]
-fn large_backlog_is_collected_gradually() {
-    const KEYS: u64 = 2_400;
+/// The number of keys with which a backlog takes 16 slots.
+const BACKLOG_KEYS: u64 = 2_400;
+
+/// Returns a node with a slot per second, to which `writer` has sent [`BACKLOG_KEYS`] tombstones.
+fn with_backlog(writer: &mut Writer) -> Harness {
     let limits = Limits { gc_interval_ms: 1_000, ..LIMITS };
     let config = Config { scrub_interval_us: 86_400 * SECOND, ..config(3, limits) };
     let mut harness = start_with_config(config, StoredState::default());
     harness.verify_startup();
     harness.connect();
-    let mut writer = Writer::default();
-    for number in 0..KEYS {
+    // The first scrub ends.
+    writer.drive(&mut harness, 5 * SECOND, &[B, C]);
+    for number in 0..BACKLOG_KEYS {
         let key = Key::new("default", "b", format!("k{number}")).expect("valid parts");
         writer.write(&mut harness, key, false);
     }
+    harness
+}
+
+#[test]
+fn sweeps_get_priority_of_clients_only_after_long_lag() {
+    for (seconds, is_urgent) in [(50, false), (70, true)] {
+        let mut writer = Writer::default();
+        let mut harness = with_backlog(&mut writer);
+        harness.held_reads = Some(Vec::new());
+        writer.drive(&mut harness, seconds * SECOND, &[B, C]);
+        for read in harness.held_reads.take().expect("held reads") {
+            harness.step(read);
+        }
+        writer.drive(&mut harness, SECOND, &[B, C]);
+        assert_eq!(harness.foreground_scans > 0, is_urgent);
+    }
+}
+
+#[test]
+fn garbage_that_arrives_overdue_is_read_gradually() {
+    let mut writer = Writer::default();
+    let mut harness = with_backlog(&mut writer);
+    // These rows stay, because C sends no report.
+    writer.drive(&mut harness, 5 * SECOND, &[B]);
+    writer.delay_ms = 600_000;
+    for number in 0..BACKLOG_KEYS / 4 {
+        writer.write(
+            &mut harness,
+            Key::new("default", "b", format!("late{number}")).expect("valid parts"),
+            false,
+        );
+    }
+    let start = harness.replica.stats().scrub_rows;
+    for _ in 0..20 {
+        let before = harness.replica.stats().scrub_rows;
+        writer.drive(&mut harness, SECOND, &[B]);
+        let rows = harness.replica.stats().scrub_rows - before;
+        assert!(rows <= BACKLOG_KEYS / 2, "{rows} rows were read in one second");
+    }
+    assert!(harness.replica.stats().scrub_rows - start > BACKLOG_KEYS / 2);
+}
+
+#[test]
+fn large_backlog_is_collected_gradually() {
+    let mut writer = Writer::default();
+    let mut harness = with_backlog(&mut writer);
     writer.drive(&mut harness, 30 * SECOND, &[B]);
     for _ in 0..45 {
         let before = harness.replica.stats().keys;
         writer.drive(&mut harness, SECOND, &[B, C]);
         let collected = before - harness.replica.stats().keys;
-        assert!(collected <= KEYS / 2, "{collected} keys were collected in one second");
+        assert!(collected <= BACKLOG_KEYS / 2, "{collected} keys were collected in one second");
     }
     assert_eq!(harness.replica.stats().keys, 0);
 }

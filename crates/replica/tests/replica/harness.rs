@@ -41,6 +41,8 @@ pub(crate) struct Harness {
     pub(crate) lag: u64,
     /// The number of hash range scans so far.
     pub(crate) range_scans: u32,
+    /// The number of scans so far that had the priority of clients.
+    pub(crate) foreground_scans: u32,
     /// The number of rows that scans have returned so far.
     pub(crate) scanned_rows: u64,
     pub(crate) objects: std::collections::BTreeMap<Key, Bytes>,
@@ -241,6 +243,7 @@ pub(crate) fn start_with_config(config: Config, recovered: StoredState) -> Harne
         skew: 0,
         lag: 0,
         range_scans: 0,
+        foreground_scans: 0,
         scanned_rows: 0,
         objects: std::collections::BTreeMap::new(),
         removed: std::collections::BTreeSet::new(),
@@ -408,7 +411,8 @@ impl Harness {
                     let result = Ok(self.stored(&hashed_key));
                     self.step(Input::Loaded { load, result });
                 }
-                Effect::Scan { scan, rows, after, limit, .. } => {
+                Effect::Scan { scan, rows, after, limit, priority } => {
+                    self.foreground_scans += u32::from(priority == gramme_wire::peer::Priority::Foreground);
                     self.range_scans += u32::from(matches!(rows, ScanRange::Range { .. }));
                     let page = self.page(rows, after.as_ref(), limit);
                     self.scanned_rows += page.rows.len() as u64;

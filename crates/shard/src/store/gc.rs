@@ -227,9 +227,13 @@ impl PartitionGc {
                 && (!blocked.is_lww || blocked.changed_ms <= stable_before(others).min(delivered_before()))
                 || blocked.expired_ms.zip(purge_before).is_some_and(|(expired, before)| expired <= before)
         };
-        let due = |oldest: &Blocked, cost| {
-            let waited_ms = now.saturating_sub(gc_due(limits, partition, oldest.changed_ms, oldest.is_lww));
-            if purge_before.is_some() { now } else { backlog_due(limits, partition, now, waited_ms, cost) }
+        let due = |blocked: &Blocked| {
+            let due_ms = gc_due(limits, partition, blocked.changed_ms, blocked.is_lww).min(now);
+            if purge_before.is_some() {
+                now
+            } else {
+                backlog_due(limits, partition, due_ms, now, owned.total_scan_cost()).max(now)
+            }
         };
         self.schedule.unblock(is_met, |leaf| owned.scan_cost(leaf), due);
         let blocked = self.schedule.blocked().map(|blocked| blocked.since_ms);

@@ -30,9 +30,9 @@
 //! # A backlog is spread over time too
 //!
 //! When an owner returns, the garbage of its whole outage can be collected at once. No current write pays for that, and it
-//! would compete with the repair. The partitions therefore take turns, over a period of about the length of the outage, up to a
-//! limit. The turns are wall-clock times, and follow from the rows' due times, so the owners that had to wait usually agree on
-//! them. An owner that did not wait collects earlier, and anti-entropy then removes the rows from the others.
+//! would compete with the repair. Overdue rows therefore wait for their partition's *turn*, both on the owners that were blocked
+//! and on the one that receives them late. The turns are wall-clock times that depend only on the size of the partition, so all
+//! owners agree on them. A sweep for newer garbage collects the overdue rows of its leaf too.
 //!
 //! # Strict keys
 //!
@@ -78,8 +78,8 @@ const MAX_GAP_ROWS: u64 = 32;
 /// partition.
 const MAX_SWEEP_ROWS: u64 = 512;
 
-/// The rate that limits the period of a small backlog, in rows per second for all partitions together.
-const MIN_BACKLOG_ROWS_PER_SECOND: u64 = 256;
+/// The rate at which a round of turns would read a small store, in rows per second for all partitions together.
+const BACKLOG_ROWS_PER_SECOND: u64 = 256;
 /// The maximum number of slots over which a backlog is spread. It is short, because low disk space does not end the delay.
 const MAX_BACKLOG_SLOTS: u64 = 64;
 
@@ -121,20 +121,15 @@ pub(super) fn purge_due(limits: &Limits, partition: PartitionId, expires_ms: u64
     slot_after(partition, expires_ms.saturating_add(lag_ms.max(PURGE_DELAY_MS)), 2 * limits.gc_interval_ms)
 }
 
-/// Returns the time of the sweep of leaves with `cost` rows, whose garbage is collectable `now` after `waited_ms`.
-pub(super) fn backlog_due(
-    limits: &Limits,
-    partition: PartitionId,
-    now: u64,
-    waited_ms: u64,
-    cost: u64,
-) -> u64 {
-    let slowest_ms = cost.saturating_mul(1_000 << partition.depth) / MIN_BACKLOG_ROWS_PER_SECOND;
-    let slots = waited_ms.min(slowest_ms) / limits.gc_interval_ms;
-    if slots < 2 {
-        return now;
+/// Returns the time at which all owners collect a row that was due at `due_ms`, but is collectable only `now`. `cost` is that
+/// of reading the whole partition.
+pub(super) fn backlog_due(limits: &Limits, partition: PartitionId, due_ms: u64, now: u64, cost: u64) -> u64 {
+    let slots =
+        cost.saturating_mul(1_000 << partition.depth) / BACKLOG_ROWS_PER_SECOND / limits.gc_interval_ms;
+    if slots < 2 || now < due_ms.saturating_add(2 * limits.gc_interval_ms) {
+        return due_ms;
     }
-    // Owners have slightly different inputs, which a power of two usually hides.
+    // Owners have slightly different sizes, which a power of two usually hides.
     let period_ms = limits.gc_interval_ms * slots.min(MAX_BACKLOG_SLOTS).next_power_of_two();
     let phase_ms = ((u128::from(partition.prefix) * u128::from(period_ms)) >> partition.depth) as u64;
     now + (period_ms + phase_ms - now % period_ms) % period_ms
@@ -330,28 +325,17 @@ impl GcSchedule {
 
     /// Schedules the blocked leaves whose condition `is_met`. Their waiting rows pay for the sweep.
     ///
-    /// `due` returns the time of the sweep, given the blocked row that has not changed for the longest time, and the total
-    /// cost of the leaves.
+    /// `due` returns the time of a leaf's sweep.
     pub(super) fn unblock(
         &mut self,
         is_met: impl Fn(&Blocked) -> bool,
         cost: impl Fn(u32) -> u64,
-        due: impl Fn(&Blocked, u64) -> u64,
+        due: impl Fn(&Blocked) -> u64,
     ) {
-        let mut unblocked = Vec::new();
         for (leaf, entry) in &mut self.leaves {
             if let Some(blocked) = entry.blocked.take_if(|blocked| is_met(blocked)) {
-                unblocked.push((*leaf, blocked));
+                entry.schedule(due(&blocked), cost(*leaf), entry.pending);
             }
-        }
-        let Some((_, oldest)) = unblocked.iter().min_by_key(|(_, blocked)| blocked.changed_ms) else {
-            return;
-        };
-        let due_ms = due(oldest, unblocked.iter().map(|(leaf, _)| cost(*leaf)).sum());
-        for (leaf, _) in unblocked {
-            let entry = self.entry(leaf);
-            let payment = entry.pending;
-            entry.schedule(due_ms, cost(leaf), payment);
         }
     }
 
@@ -467,25 +451,23 @@ mod tests {
     }
 
     #[test]
-    fn backlog_is_spread_evenly_over_about_its_wait() {
+    fn backlog_is_spread_evenly_by_size_of_partition() {
         const NOW: u64 = 1_700_000_000_000;
-        let delays = |waited_ms, cost| -> Vec<u64> {
+        let delays = |waited_ms: u64, cost| -> Vec<u64> {
             let due = |prefix| {
-                backlog_due(&Limits::DEFAULT, PartitionId { prefix, depth: 10 }, NOW, waited_ms, cost)
+                backlog_due(&Limits::DEFAULT, PartitionId { prefix, depth: 10 }, NOW - waited_ms, NOW, cost)
             };
-            (0..1_024).map(|prefix| due(prefix) - NOW).collect()
+            (0..1_024).map(|prefix| due(prefix).saturating_sub(NOW)).collect()
         };
-        for (waited_ms, cost, period_ms) in
-            [(120_000, 200, 160_000), (120_000, 10, 40_000), (86_400_000, 25_000, 640_000)]
-        {
-            let delays = delays(waited_ms, cost);
+        for (cost, period_ms) in [(10, 40_000), (30, 160_000), (25_000, 640_000)] {
+            let delays = delays(120_000, cost);
             let early = delays.iter().filter(|delay| **delay < period_ms / 4).count();
-            assert!(early.abs_diff(256) <= 1, "{waited_ms}, {cost}");
-            assert!(delays.iter().all(|delay| *delay < period_ms), "{waited_ms}, {cost}");
+            assert!(early.abs_diff(256) <= 1, "{cost}");
+            assert!(delays.iter().all(|delay| *delay < period_ms), "{cost}");
         }
-        assert_eq!(delays(600_000, 200), delays(590_000, 190), "owners agree");
+        assert_eq!(delays(600_000, 30), delays(30_000, 28), "owners agree");
         assert_eq!(delays(15_000, 25_000), [0; 1_024], "a short wait leaves no backlog");
-        assert_eq!(delays(600_000, 4), [0; 1_024], "a small backlog needs no turns");
+        assert_eq!(delays(600_000, 4), [0; 1_024], "a small store needs no turns");
     }
 
     #[test]

@@ -281,6 +281,11 @@ impl Partition {
         self.leaf(number).count.saturating_mul(row_cost(self.mean_row_bytes()))
     }
 
+    /// Returns the estimated cost of reading all rows, in units of small rows.
+    pub(super) fn total_scan_cost(&self) -> u64 {
+        self.total.count.saturating_mul(row_cost(self.mean_row_bytes()))
+    }
+
     pub(super) fn mean_row_bytes(&self) -> u64 {
         self.bytes.max(0).cast_unsigned() / self.total.count.max(1)
     }

@@ -14,7 +14,9 @@ use gramme_wire::peer::DiskPressure;
 use super::ShardStore;
 use super::delete::after_purge;
 use super::gc::{PartitionGc, has_garbage, is_single_expired_value, last_change};
-use super::gc_schedule::{Blocked, RemainingRows, gc_due, purge_due, row_cost, slot_after, start_delay_ms};
+use super::gc_schedule::{
+    Blocked, RemainingRows, backlog_due, gc_due, purge_due, row_cost, slot_after, start_delay_ms,
+};
 use super::strict::needs_rewrite;
 use crate::ShardContext;
 
@@ -55,10 +57,22 @@ impl ShardStore {
         let gc = changed_ms
             .map(|changed_ms| gc_due(&cx.limits, *partition, changed_ms, key.is_crdt() && !key.is_strict()));
         let purge = new.purgeable_at(key).map(|expires_ms| purge_due(&cx.limits, *partition, expires_ms, 0));
-        if let Some(due_ms) = gc.into_iter().chain(purge).min() {
-            let payment = row_cost(bytes.max(old.stored.len()) as u64);
-            self.schedule_leaf(*partition, leaf, due_ms, payment);
+        let Some(mut due_ms) = gc.into_iter().chain(purge).min() else { return };
+        // A write can arrive long after it was due. The remains of a purge are as old, but are not part of a backlog.
+        if let Some(owned) = self.partitions.get(partition)
+            && cx.disk_pressure == DiskPressure::Normal
+            && new.context() != old.object.context()
+        {
+            due_ms = backlog_due(
+                &cx.limits,
+                *partition,
+                due_ms,
+                cx.now.wall_clock_us / 1_000,
+                owned.total_scan_cost(),
+            );
         }
+        let payment = row_cost(bytes.max(old.stored.len()) as u64);
+        self.schedule_leaf(*partition, leaf, due_ms, payment);
     }
 
     fn schedule_leaf(&mut self, partition: PartitionId, leaf: u32, due_ms: u64, payment: u64) {
