@@ -34,7 +34,7 @@ pub fn max_engine_files() -> u64 {
 }
 
 /// Lowers the CPU priority of the current thread and of the threads that it starts, so that threads that serve
-/// clients take precedence over background work, such as compactions.
+/// clients take precedence over checkpoints and compactions.
 ///
 /// Does nothing on systems other than Linux, where a priority applies to the whole process.
 pub fn lower_thread_priority() {

@@ -36,8 +36,7 @@ pub use directory::{quarantine_directories, space_shortfall};
 pub use error::{CommitError, OpenError, ReadError};
 pub use events::{CommitEvent, DiskPressure, Event, Hooks};
 pub use gramme_engine::{
-    Engine, EngineError, EngineKind, EngineOp, Fault, MAX_COMPACTION_FILES, lower_thread_priority,
-    max_engine_files,
+    Engine, EngineError, EngineKind, EngineOp, Fault, MAX_COMPACTION_FILES, max_engine_files,
 };
 pub use index_scan::IndexRange;
 pub use layers::{Layer, Row};

@@ -8,7 +8,9 @@
 //!
 //! Repairs, transfers and garbage collection can have dozens of scans in flight, and keep several cores busy. The rate limit
 //! reacts only after clients have been delayed, and counts bytes instead of CPU time. These scans therefore have their own
-//! threads, with a low CPU priority. Each step of such work starts with a scan, so all of it slows down on a busy node.
+//! threads, which run only while a core is idle. Each step of such work starts with a scan, so all of it slows down on a busy
+//! node. A higher nice value is not enough, because Linux then lets a thread finish its time slice before a client's next step.
+//! Repairs must never stop, so these scans can also use the ordinary readers for a small share of the time.
 //!
 //! Secondary indexes also have their own threads. The first scan of a term that millions of keys have left can take seconds, and
 //! must delay neither the reads of keys nor other indexes. The indexes therefore take turns, and none may use all threads.
@@ -21,6 +23,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use gramme_api::{HashedKey, Namespace};
+use gramme_base::TokenBucket;
 use gramme_object::Key;
 use gramme_ring::KeyHash;
 use gramme_step::{IndexPage, IndexRead, IndexRow, Input, LoadFailed, ScanPage, ScanRange};
@@ -43,6 +46,11 @@ const SLOW_READ: Duration = Duration::from_micros(100);
 /// The number of consecutive fast reads that make a batch one read larger.
 const FAST_READS_PER_STEP: usize = 4;
 
+/// The time for which background scans may use the ordinary readers, in microseconds per second.
+const BACKGROUND_US_PER_SECOND: u64 = 50_000;
+/// The longest time with which one scan counts toward that share, so that a stalled disk does not end it for long.
+const MAX_CHARGED_TIME: Duration = Duration::from_millis(500);
+
 /// A point read or range scan for a reader thread to execute.
 #[derive(Debug)]
 pub(super) enum ReadJob {
@@ -56,6 +64,37 @@ pub(super) enum ReadJob {
 struct ReadBatch {
     jobs: Vec<ReadJob>,
     results: Arc<ReadResults>,
+    /// The share that pays for the reads, if they are background work on an ordinary reader.
+    share: Option<Arc<BackgroundShare>>,
+}
+
+/// The share of the ordinary readers' time that background scans may use.
+#[derive(Debug)]
+struct BackgroundShare {
+    started_at: Instant,
+    /// The remaining time, in microseconds.
+    token_bucket: Mutex<TokenBucket>,
+}
+
+impl Default for BackgroundShare {
+    fn default() -> Self {
+        Self {
+            started_at: Instant::now(),
+            token_bucket: Mutex::new(TokenBucket::new(BACKGROUND_US_PER_SECOND)),
+        }
+    }
+}
+
+impl BackgroundShare {
+    fn has_time(&self, now: Instant) -> bool {
+        let mut token_bucket = self.token_bucket.lock();
+        token_bucket.refill((now - self.started_at).as_micros() as u64);
+        token_bucket.has_tokens()
+    }
+
+    fn charge(&self, elapsed: Duration) {
+        self.token_bucket.lock().consume(elapsed.min(MAX_CHARGED_TIME).as_micros() as u64);
+    }
 }
 
 /// The job queues of the reader pool.
@@ -63,6 +102,7 @@ struct ReadBatch {
 struct Queues {
     foreground: Sender<ReadBatch>,
     background: Sender<ReadBatch>,
+    share: Arc<BackgroundShare>,
     indexes: Arc<IndexQueue>,
 }
 
@@ -229,7 +269,7 @@ impl ReaderPool {
             let thread = std::thread::Builder::new().name(format!("index-reader-{number}"));
             self.threads.push(thread.spawn(move || queue.serve(&store, &sizer))?);
         }
-        Ok(Queues { foreground, background, indexes: Arc::clone(&self.indexes) })
+        Ok(Queues { foreground, background, share: Arc::default(), indexes: Arc::clone(&self.indexes) })
     }
 
     /// Starts the threads for the reads with `priority`, and returns their queue.
@@ -248,7 +288,7 @@ impl ReaderPool {
             let sizer = Arc::clone(sizer);
             let work = move || {
                 if priority == Priority::Background {
-                    gramme_storage::lower_thread_priority();
+                    run_only_on_idle_cores();
                 }
                 while let Some(batch) = next(&queue).filter(|_| !stopping.load(Ordering::Relaxed)) {
                     batch.run(&store, &sizer);
@@ -298,7 +338,7 @@ impl ReadHandle {
         let Some(Queues { indexes, .. }) = &self.queues else {
             return self.submit(jobs, Priority::Foreground);
         };
-        indexes.lock().push(build, ReadBatch { jobs, results: Arc::clone(&self.results) });
+        indexes.lock().push(build, ReadBatch { jobs, results: Arc::clone(&self.results), share: None });
         indexes.changed.notify_one();
     }
 
@@ -314,12 +354,15 @@ impl ReadHandle {
         let Some(queues) = &self.queues else {
             return self.results.extend(jobs.into_iter().map(|job| read(&self.store, job)).collect());
         };
-        let queue = match priority {
-            Priority::Foreground => &queues.foreground,
-            Priority::Background => &queues.background,
+        let (queue, share) = match priority {
+            Priority::Foreground => (&queues.foreground, None),
+            Priority::Background if queues.share.has_time(Instant::now()) => {
+                (&queues.foreground, Some(Arc::clone(&queues.share)))
+            }
+            Priority::Background => (&queues.background, None),
         };
         // The readers outlive the workers, so sending cannot fail.
-        drop(queue.send(ReadBatch { jobs, results: Arc::clone(&self.results) }));
+        drop(queue.send(ReadBatch { jobs, results: Arc::clone(&self.results), share }));
     }
 
     /// Waits until the results of this worker's background disk reads are available.
@@ -343,7 +386,12 @@ impl ReadBatch {
             }
             input
         };
-        self.results.extend(self.jobs.into_iter().map(run).collect());
+        let charged = self.share.map(|share| (share, Instant::now()));
+        let inputs = self.jobs.into_iter().map(run).collect();
+        if let Some((share, started_at)) = charged {
+            share.charge(started_at.elapsed());
+        }
+        self.results.extend(inputs);
     }
 }
 
@@ -351,6 +399,22 @@ impl ReadResults {
     fn extend(&self, inputs: Vec<Input>) {
         self.inputs.lock().extend(inputs);
         self.ready.notify_one();
+    }
+}
+
+/// Lets any other thread preempt the current one at once. Does nothing on systems other than Linux.
+fn run_only_on_idle_cores() {
+    #[cfg(target_os = "linux")]
+    {
+        use thread_priority::{NormalThreadSchedulePolicy, ThreadPriority, ThreadSchedulePolicy};
+
+        let thread = thread_priority::thread_native_id();
+        let policy = ThreadSchedulePolicy::Normal(NormalThreadSchedulePolicy::Idle);
+        if let Err(error) =
+            thread_priority::set_thread_priority_and_policy(thread, ThreadPriority::Min, policy)
+        {
+            tracing::debug!(?error, "cannot lower the priority of a background thread");
+        }
     }
 }
 
@@ -492,6 +556,19 @@ mod tests {
         assert_eq!(turns.start(), Some((1, 2)));
     }
 
+    #[cfg(target_os = "linux")]
+    #[test]
+    fn background_thread_has_idle_policy() {
+        use thread_priority::{NormalThreadSchedulePolicy, ThreadSchedulePolicy};
+
+        let thread = std::thread::spawn(|| {
+            run_only_on_idle_cores();
+            thread_priority::thread_schedule_policy()
+        });
+        let policy = thread.join().expect("no panic").expect("a policy");
+        assert_eq!(policy, ThreadSchedulePolicy::Normal(NormalThreadSchedulePolicy::Idle));
+    }
+
     #[test]
     fn scan_does_not_start_after_its_timeout() {
         let directory = tempfile::tempdir().expect("a directory");
@@ -509,10 +586,18 @@ mod tests {
         let store = open_store(&directory);
         let (foreground, queue) = mpsc::channel();
         let (background, background_queue) = mpsc::channel();
+        // No time passes for this share during the test.
+        let started_at = Instant::now() + Duration::from_secs(3_600);
+        let share = Arc::new(BackgroundShare { started_at, ..BackgroundShare::default() });
         let indexes = Arc::new(IndexQueue::default());
         let handle = ReadHandle {
             store: store.into(),
-            queues: Some(Queues { foreground, background, indexes: Arc::clone(&indexes) }),
+            queues: Some(Queues {
+                foreground,
+                background,
+                share: Arc::clone(&share),
+                indexes: Arc::clone(&indexes),
+            }),
             sizer: Arc::default(),
             results: Arc::default(),
         };
@@ -539,10 +624,15 @@ mod tests {
         assert_eq!(batch_sizes(40), [MAX_BATCH_READS, MAX_BATCH_READS, 8]);
         handle.sizer.record(SLOW_READ);
         handle.read_index(1, IndexRead::Missing(Vec::new()));
-        let rows = ScanRange::Keys(Vec::new());
-        handle.read(ReadJob::Scan { scan: 1, rows, after: None, limit: 1 }, Priority::Background);
         assert_eq!(batch_sizes(3), [1, 1, 1]);
-        assert_eq!(background_queue.try_iter().count(), 1);
+
+        let scan = || ReadJob::Scan { scan: 1, rows: ScanRange::Keys(Vec::new()), after: None, limit: 1 };
+        handle.read(scan(), Priority::Background);
+        assert!(queue.try_recv().is_ok_and(|batch| batch.share.is_some()));
+        share.charge(Duration::from_secs(3_600));
+        handle.read(scan(), Priority::Background);
+        assert_eq!((queue.try_iter().count(), background_queue.try_iter().count()), (0, 1));
+        assert!(share.has_time(started_at + Duration::from_secs(10)));
         assert_eq!(indexes.lock().waiting.len(), 1);
     }
 }
