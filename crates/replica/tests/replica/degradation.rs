@@ -61,7 +61,7 @@ fn in_zones(zones: &str) -> Harness {
 }
 
 #[test]
-fn stalled_disk_degrades_node_only_if_its_peers_are_fast() {
+fn stalled_disk_degrades_node_only_if_peers_are_fast() {
     for (nodes, peer_latency_us, expected) in
         [(3, 0, Some(Degradation::DiskWrites)), (3, 3 * SECOND, None), (1, 0, None)]
     {
@@ -108,7 +108,7 @@ fn returning_peer_does_not_make_equally_slow_disk_stand_out() {
 }
 
 #[test]
-fn disk_reports_its_last_write_until_next_one_ends() {
+fn disk_reports_last_write_until_next_one_ends() {
     let mut harness = harness(3);
     harness.put(1, client_put("v"));
     harness.run_beside_peers(3, 3 * SECOND);
@@ -146,7 +146,7 @@ fn lossy_node_sheds_clients_although_it_suspects_peer() {
 }
 
 #[test]
-fn degraded_node_keeps_its_clients_unless_most_members_are_healthy() {
+fn degraded_node_keeps_clients_unless_most_members_are_healthy() {
     let mut harness = harness(3);
     harness.put(1, client_put("v"));
     harness.run_beside_peers(4, 0);
@@ -214,7 +214,7 @@ fn bad_link_between_sites_does_not_confirm_delay_within_site() {
 }
 
 #[test]
-fn degraded_node_sends_clients_only_to_its_own_site() {
+fn degraded_node_sends_clients_only_to_local_site() {
     for (zones, offered) in [("aab", 1), ("abb", 0)] {
         let mut harness = in_zones(zones);
         harness.set_coordinator(&crdt_key(), CoordinatorScope::Zone);

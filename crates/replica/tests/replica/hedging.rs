@@ -92,7 +92,7 @@ fn with_distant_owner() -> Harness {
 }
 
 #[test]
-fn hedge_to_distant_owner_waits_for_its_round_trip() {
+fn hedge_to_distant_owner_waits_for_round_trip() {
     let mut harness = with_distant_owner();
     start_get(&mut harness);
     for (micros, reads) in [(ROUND_TRIP_US - 1, 0), (1, 1)] {
@@ -103,7 +103,7 @@ fn hedge_to_distant_owner_waits_for_its_round_trip() {
 }
 
 #[test]
-fn owner_becomes_distant_if_its_round_trip_grows() {
+fn owner_becomes_distant_if_round_trip_grows() {
     let mut harness = steady();
     // The new route also loses packets.
     let uneven = [ROUND_TRIP_US, ROUND_TRIP_US, 4 * ROUND_TRIP_US].repeat(17);
@@ -159,7 +159,7 @@ fn answer_from_other_site(harness: &mut Harness) -> (NodeId, RequestId) {
 }
 
 #[test]
-fn get_waits_for_one_owner_of_its_site() {
+fn get_waits_for_one_owner_of_local_site() {
     let mut harness = at_two_sites(2);
     let neighbor = answer_from_other_site(&mut harness);
     assert!(harness.replies.is_empty(), "the other site may lack this site's writes");
@@ -197,7 +197,7 @@ fn other_site_is_enough_once_local_owners_are_unusable() {
 }
 
 #[test]
-fn get_with_overlapping_quorums_needs_no_owner_of_its_site() {
+fn get_with_overlapping_quorums_needs_no_owner_of_local_site() {
     let mut harness = at_two_sites(3);
     answer_from_other_site(&mut harness);
     finish(&mut harness, &[]);

@@ -302,7 +302,7 @@ fn put_waits_until_stopping_owner_releases_key() {
 }
 
 #[test]
-fn peer_is_in_shutdown_during_and_after_its_handover() {
+fn peer_is_in_shutdown_during_and_after_handover() {
     let mut owner = ranked([B, LOCAL_ID, C]);
     assert!(!owner.replica.has_peer_in_shutdown());
     owner.receive(B, |state| state.phase = Phase::Stopping);
@@ -448,7 +448,7 @@ fn sent_put_is_not_resent_after_lost_connection() {
 }
 
 #[test]
-fn put_waits_for_overloaded_owner_until_its_deadline() {
+fn put_waits_for_overloaded_owner_until_deadline() {
     for order in [[B, C, LOCAL_ID], [B, LOCAL_ID, C]] {
         let mut owner = ranked(order);
         let started_at = owner.now;
@@ -472,7 +472,7 @@ fn put_waits_for_overloaded_owner_until_its_deadline() {
 }
 
 #[test]
-fn waiting_puts_leave_half_of_the_requests_to_others() {
+fn waiting_puts_leave_half_of_requests_to_others() {
     let mut owner = ranked([B, C, LOCAL_ID]);
     for number in 1..=51 {
         assert!(owner.replies.is_empty(), "put {number}");
@@ -580,7 +580,7 @@ fn claim_covers_other_site_only_while_no_owner_there_is_preferred() {
 
 /// C may have begun to serve, and ignores this node's claim until it learns that the claim covers its zone.
 #[test]
-fn put_of_other_site_waits_until_its_owners_know_claim() {
+fn put_of_other_site_waits_for_acknowledgment_of_claim() {
     let mut owner = ranked([C, LOCAL_ID, B]);
     owner.set_coordinator(&crdt_key(), CoordinatorScope::Zone);
     owner.silent_peers.push(C);
@@ -618,7 +618,7 @@ fn handover_within_site_does_not_wait_for_replicas_at_other_site() {
 }
 
 #[test]
-fn claim_covers_other_site_until_its_puts_have_ended() {
+fn claim_covers_other_site_until_running_puts_end() {
     let mut owner = ranked([C, LOCAL_ID, B]);
     owner.set_coordinator(&crdt_key(), CoordinatorScope::Zone);
     owner.receive(C, |state| {
@@ -652,7 +652,7 @@ fn unknown_claim_of_other_site_blocks_only_coordinator_of_cluster() {
 }
 
 #[test]
-fn forwarded_plain_put_stays_in_its_zone() {
+fn forwarded_plain_put_stays_in_zone() {
     let mut owner = ranked([C, LOCAL_ID, B]);
     owner.set_coordinator(&crdt_key(), CoordinatorScope::Zone);
     owner.put(1, client_put("v"));
