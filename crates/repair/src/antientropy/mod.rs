@@ -78,6 +78,8 @@ const MIN_TRIGGER_INTERVAL_US: u64 = 5_000_000;
 const MAX_RECORDED_DIGESTS: usize = 4_096;
 /// The size that anti-entropy statistics count for one Merkle digest and its partition or leaf ID, in bytes.
 const DIGEST_ENTRY_BYTES: u64 = 28;
+/// The size with which a smaller missed row counts toward the rate limit, in bytes. Each needs a seek on both nodes.
+const MIN_CATCH_UP_ROW_BYTES: u64 = 8 << 10;
 /// The maximum number of partitions that are fully synced in one exchange.
 const MAX_FULL_SYNCS_PER_EXCHANGE: usize = 1_024;
 
@@ -321,7 +323,8 @@ impl AntiEntropy {
         result: Result<ScanPage, LoadFailed>,
     ) {
         let rows = result.iter().flat_map(|page| &page.rows);
-        charge(&mut self.token_bucket, local.cx, rows.map(|(_, stored)| stored.len() as u64).sum());
+        let costs = rows.map(|(_, stored)| MIN_CATCH_UP_ROW_BYTES.max(stored.len() as u64));
+        charge(&mut self.token_bucket, local.cx, costs.sum());
         self.catch_up.on_page(local.cx, peer, number, result);
         self.drive_catch_up(local);
     }

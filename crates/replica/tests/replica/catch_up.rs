@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use gramme_admission::ThrottleConfig;
 use gramme_api::{ClientPut, Response};
 use gramme_object::{Command, IncomingObject, Key, Object, STRICT_TYPE};
 use gramme_ring::NodeId;
@@ -193,6 +194,8 @@ fn only_error_that_affects_whole_owner_ends_delivery() {
         reconnect(&mut harness);
         harness.acknowledge(C, harness.last_id("Repair"), status);
         harness.sent.clear();
+        // The rate limit allows another delivery.
+        harness.now += SECOND / 2;
         reconnect(&mut harness);
         assert_eq!(answer_repairs(&mut harness, ReplicaStatus::DoneSynced).len(), resent, "{status:?}");
     }
@@ -296,6 +299,22 @@ fn window_grows_only_while_rows_do_not_queue() {
     }
 }
 
+#[test]
+fn rate_limit_slows_delivery_of_small_rows() {
+    let rate = 1 << 20;
+    let mut harness =
+        harness_with_throttle(3, ThrottleConfig { min_rate: rate, max_rate: rate, target_p99: 20_000 });
+    harness.connect();
+    for number in 0..8 * KEYS {
+        harness.step(Input::PeerDown(C));
+        write(&mut harness, ClientPut { key: numbered(number), ..client_put("v") });
+    }
+    reconnect(&mut harness);
+    let first_second = answer_repairs(&mut harness, ReplicaStatus::DoneSynced).len();
+    assert!((1..=3 * KEYS).contains(&first_second), "{first_second} rows");
+    assert!(count_delivered(&mut harness) > 0);
+}
+
 /// A busy CPU delays these reads on a fast disk too.
 #[test]
 fn background_read_degrades_node_only_after_long_delay() {
@@ -303,7 +322,7 @@ fn background_read_degrades_node_only_after_long_delay() {
     harness.held_reads = Some(Vec::new());
     reconnect(&mut harness);
     for degraded in [0, 1] {
-        for _ in 0..10 {
+        for _ in 0..15 {
             harness.run_beside_peers(1, 0);
             harness.commit_all();
         }

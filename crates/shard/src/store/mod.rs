@@ -63,8 +63,9 @@ pub(crate) use summary::BucketFilter;
 
 /// The number of point reads that the scan of one page is assumed to cost.
 const READS_PER_SCAN: u64 = 10;
-/// The factor by which a scan with a low CPU priority may be slower on a busy node, although its disk is fast.
-const BACKGROUND_SLOWDOWN: u64 = 4;
+/// The factor by which the latency of a background scan is reduced. While all cores are busy, such a scan can wait for
+/// several seconds on a fast disk too.
+const BACKGROUND_SLOWDOWN: u64 = 16;
 
 /// The data of one shard: its partitions, hints, object cache and tombstone GC state.
 #[derive(Debug)]
@@ -308,7 +309,7 @@ impl ShardStore {
     /// Returns the longest disk read since the previous call, including unfinished ones, in microseconds.
     pub fn take_read_latency(&mut self, now: Instant) -> u64 {
         let load_us = self.cache.oldest_load().map_or(0, |started_at| now.since(started_at));
-        let scan_us = self.scans.values().next().map_or(0, |oldest| oldest.latency_us(now));
+        let scan_us = self.scans.values().map(|scan| scan.latency_us(now)).max().unwrap_or(0);
         std::mem::take(&mut self.longest_read_us).max(load_us).max(scan_us)
     }
 
