@@ -209,6 +209,8 @@ bugs! {
     IgnoreClaims,
     /// handover: apply a claim from an older layout to the current one
     IgnoreClaimedLayout,
+    /// handover: ignore the claim of a node that coordinates for this node's zone
+    IgnoreCoveringClaim,
     /// handover: lower a claim while puts that it covers are running
     ReleaseBeforeDrain,
     /// handover: coordinate as soon as the node has started

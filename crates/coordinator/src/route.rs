@@ -128,6 +128,7 @@ impl<'a> Ranking<'a> {
     /// Returns `true` if `owner` may be running puts of the key, or may start some because it ignores this node's claim.
     fn is_claimed_by(&self, owner: NodeId) -> bool {
         let Route { claim, layout, covers_zone, ignores_claim, .. } = self.route(owner);
+        let covers_zone = covers_zone && !planted!(IgnoreCoveringClaim);
         match claim {
             _ if planted!(IgnoreClaims) => false,
             _ if self.is_remote(owner) && !self.is_remote(self.local_id) && !covers_zone => false,
@@ -227,12 +228,14 @@ impl Coordinator {
     /// Returns the puts that this shard is running for keys that have another coordinator, and `None` for any rewrites.
     ///
     /// A put counts until all other owners have replied. The next coordinator may read from itself and a fallback only.
-    /// If it is in the put's zone and each zone has its own, the owners in other zones do not matter.
+    /// If it is in the put's zone and each zone has its own, the owners in other zones matter only to a node that is about to exit.
     fn foreign_puts(&self, local: &ShardContext<'_>) -> BTreeSet<Option<PutId>> {
+        let is_stopping = local.cluster.coordination.phase() == Phase::Stopping;
         let running = self.puts.iter().filter(|put| {
             let ranking =
                 Ranking::of_key(local, put.put_id.origin, put.hashed_key.partition, &put.hashed_key.key);
-            let stays_in_zone = ranking.first(&[]).is_some_and(|next| !ranking.is_remote(next));
+            let stays_in_zone =
+                !is_stopping && ranking.first(&[]).is_some_and(|next| !ranking.is_remote(next));
             !put.is_replicated(|node| node != ranking.local_id && !(stays_in_zone && ranking.is_remote(node)))
         });
         let puts = running.map(|put| (put.put_id, &put.hashed_key.key)).chain(self.put_queues.puts());

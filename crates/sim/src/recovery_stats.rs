@@ -55,6 +55,8 @@ pub struct RecoveryStats {
     pub broken_link_races: u64,
     /// The number of races that were checked while the layout moved their key's coordinator.
     pub layout_races: u64,
+    /// The number of races with zone coordinators that were checked while all nodes of the clients' site restarted.
+    pub site_races: u64,
     /// The number of requests in the availability phase that had to succeed promptly, and did.
     pub prompt_requests: u64,
     /// The number of strict keys that were used.
@@ -100,6 +102,7 @@ impl RecoveryStats {
         self.restart_races += other.restart_races;
         self.broken_link_races += other.broken_link_races;
         self.layout_races += other.layout_races;
+        self.site_races += other.site_races;
         self.prompt_requests += other.prompt_requests;
         self.strict_keys += other.strict_keys;
         self.strict_linearized += other.strict_linearized;
@@ -144,7 +147,7 @@ impl fmt::Display for RecoveryStats {
              purged; {layouts} layouts decided, {replica_count_changes} changes of N, {splits} splits, \
              {dropped} partitions transferred, {removed} members removed; {restarted} requests \
              restarted and {deferred} deferred by layout changes; {} routed puts linearized, \
-             including {} races with a restart, {} with a broken link and {} with a layout change; \
+             including {} races with a restart, {} with a broken link, {} with a layout change and {} at a site; \
              {strict_linearized} strict operations linearized and {strict_exempt} exempt, \
              {strict_undecided} of {strict_keys} strict keys undecided; {} keys compared with index queries, \
              {} indexes repaired; {} requests succeeded promptly as required; {} provisional writes; {}",
@@ -152,6 +155,7 @@ impl fmt::Display for RecoveryStats {
             self.restart_races,
             self.broken_link_races,
             self.layout_races,
+            self.site_races,
             self.index_claims,
             self.indexes_repaired,
             self.prompt_requests,

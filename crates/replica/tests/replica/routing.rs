@@ -614,6 +614,8 @@ fn handover_within_site_does_not_wait_for_replicas_at_other_site() {
         assert_eq!(owner.claim_toward(B), Claim::Everything);
         owner.acknowledge(B, id, ReplicaStatus::DoneSynced);
         assert_eq!(owner.claim_toward(B), claim);
+        owner.step(Input::Stop);
+        assert_eq!(owner.claim_toward(B), claim, "the put must reach C before the node exits");
     }
 }
 

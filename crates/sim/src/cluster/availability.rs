@@ -257,6 +257,19 @@ struct AvailabilityCheck {
 }
 
 impl Cluster {
+    /// Starts a new cluster whose nodes are in `zones`, by index.
+    pub(super) fn bootstrap_in_zones(&mut self, zones: &[&str]) {
+        let member = |node: usize| Member::new(id_of(node)).with_zone(zones[node]);
+        let members: Vec<_> = (0..zones.len()).map(member).collect();
+        let Settings { replicas, depth, .. } = self.settings;
+        self.layout = match plan(&PlanRequest::new(&members, replicas, depth)) {
+            Ok(planned) => planned.layout,
+            Err(error) => unreachable!("there are N nodes: {error}"),
+        };
+        self.initial_layout = self.layout.clone();
+        self.bootstrap();
+    }
+
     /// Runs the availability phase, and adds its violations to this run.
     pub(super) fn assert_available(&mut self) {
         let mut rng = fork(self.settings.seed, "availability");
@@ -310,15 +323,7 @@ impl AvailabilityCheck {
     }
 
     fn run_two_sites(&mut self) {
-        let member = |node: usize| Member::new(id_of(node)).with_zone(ZONES[node]);
-        let members: Vec<_> = (0..ZONES.len()).map(member).collect();
-        let Settings { replicas, depth, .. } = self.cluster.settings;
-        self.cluster.layout = match plan(&PlanRequest::new(&members, replicas, depth)) {
-            Ok(planned) => planned.layout,
-            Err(error) => unreachable!("there are N nodes: {error}"),
-        };
-        self.cluster.initial_layout = self.cluster.layout.clone();
-        self.cluster.bootstrap();
+        self.cluster.bootstrap_in_zones(&ZONES);
         for bucket_type in [DEFAULT_TYPE, LWW_TYPE, REDIS_TYPE] {
             let patch = PropertiesPatch {
                 r: Some(QUORUM),

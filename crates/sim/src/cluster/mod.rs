@@ -258,6 +258,7 @@ pub fn run(settings: Settings) -> Outcome {
         cluster.heal_all();
         cluster.read_all();
         cluster.assert_routed_puts_atomic();
+        cluster.assert_routed_puts_atomic_per_site();
         cluster.assert_concurrent_layers_merge();
         cluster.assert_watchers_are_woken();
     }

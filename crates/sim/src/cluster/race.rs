@@ -7,9 +7,11 @@
 //!
 //! The race runs on a new cluster with the run's settings, and with only those of its faults that delay or reject
 //! work. It therefore does not depend on what the other faults have left behind.
+//!
+//! A second race has zone coordinators, and clients at only one site. Its nodes restart, so a distant node must stand in for them.
 
 use bytes::Bytes;
-use gramme_api::{ClientGet, ClientPut, ClientRequest, PlanChange, PlanCommand, Response};
+use gramme_api::{ClientGet, ClientPut, ClientRequest, CoordinatorScope, PlanChange, PlanCommand, Response};
 use gramme_gossip::MemberState;
 use gramme_object::{
     Command, Content, DEFAULT_TYPE, ETag, Expiry, Key, MutationError, REDIS_TYPE, Reply, STRICT_TYPE,
@@ -28,13 +30,15 @@ use crate::fault::{Fault, FaultSet};
 use crate::history::RuntimeViolation;
 use crate::interpreter::{Routine, unpack_replies};
 use crate::linearizability::{self, Model, Operation, Verdict};
-use crate::random::{Rng, fork};
+use crate::link::LinkConfig;
+use crate::random::{Rng, fork, log_uniform};
 use crate::settings::{START_TIME_US, Settings};
 
 /// The faults that affect individual messages, and that do not excuse a second coordinator.
 const MESSAGE_FAULTS: [Fault; 3] = [Fault::Delay, Fault::Reorder, Fault::Busy];
 /// The faults that affect one node for some time, and that do not excuse a second coordinator.
 const NODE_FAULTS: [Fault; 4] = [Fault::SlowNode, Fault::SlowDisk, Fault::DiskStall, Fault::Overload];
+const BUCKET: &str = "race";
 const CLIENTS: usize = 8;
 const MAX_OPERATIONS: i64 = 150;
 /// The number of operations in a race that must outlast a restart.
@@ -137,6 +141,23 @@ enum Disturbance {
     BrokenLink(usize, usize),
     /// A new layout gives the string another coordinator.
     Layout,
+    /// This many nodes, starting with node 0, are the site of all clients. Each is restarted soon after the previous one.
+    SiteRestart(usize),
+}
+
+/// The progress of [`Disturbance::SiteRestart`].
+#[derive(Clone, Copy, Debug)]
+enum SiteStage {
+    /// The node takes no requests from the given time, and stops when it has answered the others.
+    Closing {
+        node: usize,
+        from: u64,
+    },
+    Restarting {
+        node: usize,
+        run_id: u64,
+    },
+    Done,
 }
 
 struct Race {
@@ -144,6 +165,7 @@ struct Race {
     /// The bucket type of the string, which is `redis` or `strict`.
     string_type: &'static str,
     disturbance: Disturbance,
+    site_stage: SiteStage,
     /// The first error that was not a failed condition.
     failure: Option<PutError>,
     /// The kind of the key that is used besides the string.
@@ -157,18 +179,28 @@ struct Race {
 }
 
 impl Race {
+    fn new(mut rng: Rng) -> Self {
+        Self {
+            other_kind: [Kind::Hash, Kind::Set, Kind::Plain][rng.random_range(0..3)],
+            rng,
+            string_type: REDIS_TYPE,
+            disturbance: Disturbance::None,
+            site_stage: SiteStage::Done,
+            failure: None,
+            started: 0,
+            lock_token: 0,
+            unknown_outcomes: 0,
+            history: Vec::new(),
+        }
+    }
+
     fn key_of(&self, kind: Kind) -> Key {
         let bucket_type = match kind {
             Kind::String => self.string_type,
             Kind::Hash | Kind::Set => REDIS_TYPE,
             Kind::Plain => DEFAULT_TYPE,
         };
-        key_in(bucket_type, "race", format!("{kind:?}"))
-    }
-
-    /// Returns `node`, or another of the first `nodes` nodes if that one is restarted.
-    fn serving(&self, node: usize, nodes: usize) -> usize {
-        if self.disturbance == Disturbance::Restart(node) { (node + 1) % nodes } else { node }
+        key_in(bucket_type, BUCKET, format!("{kind:?}"))
     }
 
     /// Returns a number that no other operation writes.
@@ -301,31 +333,57 @@ impl Cluster {
         }
         let mut cluster = Self { requests_may_fail, ..Self::new(settings) };
         cluster.bootstrap();
-        let other_kind = [Kind::Hash, Kind::Set, Kind::Plain][rng.random_range(0..3)];
-        let mut race = Race {
-            string_type: if self.settings.is_mostly_strict || rng.random_range(0..4) == 0 {
-                STRICT_TYPE
-            } else {
-                REDIS_TYPE
-            },
-            rng,
-            disturbance: Disturbance::None,
-            failure: None,
-            other_kind,
-            started: 0,
-            lock_token: 0,
-            unknown_outcomes: 0,
-            history: Vec::new(),
-        };
+        let mut race = Race::new(rng);
+        if self.settings.is_mostly_strict || race.rng.random_range(0..4) == 0 {
+            race.string_type = STRICT_TYPE;
+        }
         if is_disturbed {
             race.disturbance = cluster.prepare_disturbance(&mut race);
         }
+        self.run_race(cluster, race);
+    }
+
+    /// Runs a race with zone coordinators for a quarter of all seeds, and adds its violations to this run.
+    pub(super) fn assert_routed_puts_atomic_per_site(&mut self) {
+        let mut rng = fork(self.settings.seed, "site race");
+        if rng.random_range(0..4) > 0 {
+            return;
+        }
+        let zones: &[&str] = if rng.random() { &["a", "a", "b", "b"] } else { &["a", "b", "c"] };
+        let settings = Settings {
+            nodes: zones.len(),
+            replicas: zones.len() as u8,
+            clients: 0,
+            staged: 1_000,
+            faults: FaultSet::default(),
+            has_mixed_versions: false,
+            ..self.settings
+        };
+        let mut cluster = Self::new(settings);
+        cluster.bootstrap_in_zones(zones);
+        cluster.set_coordinator(&[(REDIS_TYPE, BUCKET), (DEFAULT_TYPE, BUCKET)], CoordinatorScope::Zone);
+        let site = zones.iter().filter(|zone| **zone == zones[0]).count();
+        let link = LinkConfig { latency_us: log_uniform(&mut rng, 2_000..40_000), ..LinkConfig::default() };
+        for near in 0..site {
+            for far in site..zones.len() {
+                cluster.network.configure_links(near, far, link);
+            }
+        }
+        let site_stage = SiteStage::Closing { node: 0, from: cluster.now + 10_000 };
+        self.run_race(
+            cluster,
+            Race { disturbance: Disturbance::SiteRestart(site), site_stage, ..Race::new(rng) },
+        );
+    }
+
+    fn run_race(&mut self, mut cluster: Self, race: Race) {
         cluster.race(race);
         self.trace.update(cluster.trace.finalize().as_bytes());
         self.recovery.linearized += cluster.recovery.linearized;
         self.recovery.restart_races += cluster.recovery.restart_races;
         self.recovery.broken_link_races += cluster.recovery.broken_link_races;
         self.recovery.layout_races += cluster.recovery.layout_races;
+        self.recovery.site_races += cluster.recovery.site_races;
         self.history.violations.append(&mut cluster.history.violations);
     }
 
@@ -363,18 +421,58 @@ impl Cluster {
         while self.held.is_empty() && self.now < deadline && self.step() {}
     }
 
+    /// Continues the restarts of the first `site` nodes.
+    fn restart_site(&mut self, race: &mut Race, site: usize) {
+        match race.site_stage {
+            SiteStage::Closing { node, from }
+                if from <= self.now && !self.pending_requests.values().any(|pending| pending.is_at(node)) =>
+            {
+                race.site_stage = SiteStage::Restarting { node, run_id: self.nodes[node].run_id };
+                self.request_stop(node);
+            }
+            SiteStage::Restarting { node, run_id }
+                if self.nodes[node].run_id != run_id && self.nodes[node].replica.is_some() =>
+            {
+                let from = self.now + log_uniform(&mut race.rng, 1_000..256_000);
+                race.site_stage = if node + 1 < site {
+                    SiteStage::Closing { node: node + 1, from }
+                } else {
+                    SiteStage::Done
+                };
+            }
+            _ => {}
+        }
+    }
+
+    /// Returns `node`, or the one that takes its clients during the disturbance. Returns `None` if their site is down.
+    fn entry_node(&self, race: &Race, node: usize) -> Option<usize> {
+        let is_open = |node: &usize| match race.site_stage {
+            SiteStage::Closing { node: closing, from } => *node != closing || self.now < from,
+            SiteStage::Restarting { node: restarting, .. } => *node != restarting,
+            SiteStage::Done => true,
+        };
+        match race.disturbance {
+            Disturbance::Restart(restarted) if restarted == node => Some((node + 1) % self.members()),
+            Disturbance::SiteRestart(site) => (node..node + site).map(|node| node % site).find(is_open),
+            _ => Some(node),
+        }
+    }
+
     fn race(&mut self, mut race: Race) {
         let start = self.now;
         let mut clients = [Activity::Idle(0); CLIENTS];
         let coordinator = self.coordinator_of(&race.key_of(Kind::String));
         let mut disturb_at = Some(start + 10_000);
-        let is_restart = matches!(race.disturbance, Disturbance::Restart(_));
+        let is_restart = matches!(race.disturbance, Disturbance::Restart(_) | Disturbance::SiteRestart(_));
         let max_operations = if is_restart { MAX_RESTART_OPERATIONS } else { MAX_OPERATIONS };
         loop {
             match disturb_at.take_if(|at| *at <= self.now).map(|_| race.disturbance) {
                 Some(Disturbance::Restart(node)) => self.request_stop(node),
                 Some(Disturbance::Layout) => _ = self.release(),
                 _ => {}
+            }
+            if let Disturbance::SiteRestart(site) = race.disturbance {
+                self.restart_site(&mut race, site);
             }
             let is_over = race.started >= max_operations
                 || race.unknown_outcomes >= MAX_UNKNOWN_OUTCOMES
@@ -420,6 +518,9 @@ impl Cluster {
             Disturbance::Restart(node) => {
                 self.recovery.restart_races += u64::from(self.nodes[node].run_id > 2);
             }
+            Disturbance::SiteRestart(_) => {
+                self.recovery.site_races += u64::from(matches!(race.site_stage, SiteStage::Done));
+            }
             Disturbance::BrokenLink(..) => self.recovery.broken_link_races += 1,
             Disturbance::Layout => {
                 self.recovery.layout_races +=
@@ -429,6 +530,9 @@ impl Cluster {
     }
 
     fn start_racing_op(&mut self, race: &mut Race, client: usize) -> Activity {
+        let Some(node) = self.entry_node(race, client % self.members()) else {
+            return Activity::Idle(self.now + 1_000);
+        };
         race.started += 1;
         let fault = NODE_FAULTS[race.rng.random_range(0..NODE_FAULTS.len())];
         if self.has(fault) && race.rng.random_range(0..32) == 0 {
@@ -440,10 +544,7 @@ impl Cluster {
         }
         let options = GetOptions { timeout_ms: TIMEOUT_MS, ..GetOptions::default() };
         let get = ClientRequest::Get(ClientGet::new(race.key_of(kind), options));
-        Activity::Reading {
-            kind,
-            request_id: self.send_request(race.serving(client % self.members(), self.members()), get),
-        }
+        Activity::Reading { kind, request_id: self.send_request(node, get) }
     }
 
     /// Sends a put to the client's own node as a Redis client does, or to any owner as a native client does.
@@ -464,8 +565,8 @@ impl Cluster {
             put.options.start_by_ms =
                 Some((START_TIME_US + self.now) / 1_000 + u64::from(put.options.timeout_ms));
         }
-        let request_id =
-            self.send_request(race.serving(node, self.members()), ClientRequest::Put(Box::new(put)));
+        let Some(node) = self.entry_node(race, node) else { return Activity::Idle(self.now + 1_000) };
+        let request_id = self.send_request(node, ClientRequest::Put(Box::new(put)));
         Activity::Writing { kind, request_id, op, sent: self.now }
     }
 
@@ -496,9 +597,11 @@ impl Cluster {
         let is_affected = |peer: usize| match disturbance {
             Disturbance::None | Disturbance::Layout => false,
             Disturbance::Restart(restarted) => peer == restarted,
+            Disturbance::SiteRestart(site) => peer < site,
             Disturbance::BrokenLink(a, b) => [(a, b), (b, a)].contains(&(node, peer)),
         };
-        if disturbance == Disturbance::Restart(node) {
+        if is_affected(node) {
+            // The node has restarted.
             return true;
         }
         let request_id = self.send_request(node, ClientRequest::Status);
