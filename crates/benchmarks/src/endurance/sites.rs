@@ -32,9 +32,6 @@ const LOSSY: LinkConditions = LinkConditions { loss: 5, ..HEALTHY };
 const BROKEN: LinkConditions = LinkConditions { loss: 100, ..HEALTHY };
 /// The number of sessions that both sites have before an event, and that one of them deletes during it.
 const SHARED_SESSIONS: usize = 100;
-/// The steal time from which the latencies of a sample say more about the hypervisor than about the nodes. If it pauses the
-/// machine for this share of the time, it delays as many operations as a stall may.
-const MAX_STEAL_PERCENT: f64 = 10.0;
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum SiteEvent {
@@ -135,21 +132,14 @@ impl Sites<'_, '_> {
         let record = recorder.lock();
         let mut stalls = Vec::new();
         for Sample { end, results, steal_percent, .. } in &record.samples {
-            if results.quantile_ms(0.9) < ROUND_TRIP.as_millis() as f64 {
-                continue;
-            }
-            if *steal_percent < MAX_STEAL_PERCENT {
-                stalls.push(end.as_secs());
-            } else {
-                println!(
-                    "ignored the stall before second {}, with {steal_percent:.0} % of steal time",
-                    end.as_secs()
-                );
+            if results.quantile_ms(0.9) >= ROUND_TRIP.as_millis() as f64 {
+                stalls.push(format!("{} ({steal_percent:.0} % steal time)", end.as_secs()));
             }
         }
         ensure!(
             stalls.is_empty(),
-            "a tenth of the operations took as long as a round trip before the seconds {stalls:?}"
+            "a tenth of the operations took as long as a round trip before the seconds {}",
+            stalls.join(", ")
         );
         Ok(())
     }
