@@ -10,6 +10,10 @@
 //!
 //! After [`MAX_SILENCE`] without sending, the window admits one more packet. It carries the pending acknowledgments and
 //! control frames. The resulting minimum rate is that of CUBIC's minimum window at a round trip of twice that time.
+//!
+//! A node dials a peer throughout an outage, so the next connection begins with lost packets. They are no sign of congestion, but
+//! would end the slow start, and a distant peer's window would then need many seconds to grow. Losses therefore count only from
+//! the first packet that has arrived.
 
 use std::any::Any;
 use std::sync::Arc;
@@ -30,7 +34,14 @@ pub(crate) struct MinRateCubicFactory;
 impl ControllerFactory for MinRateCubicFactory {
     fn build(self: Arc<Self>, now: Instant, mtu: u16) -> Box<dyn Controller> {
         let cubic = Cubic::new(Arc::default(), now, mtu);
-        Box::new(MinRateCubic { cubic, mtu, in_flight_bytes: 0, sent_at: now, silences: 0 })
+        Box::new(MinRateCubic {
+            cubic,
+            mtu,
+            in_flight_bytes: 0,
+            sent_at: now,
+            silences: 0,
+            reachable_since: None,
+        })
     }
 }
 
@@ -43,6 +54,8 @@ struct MinRateCubic {
     sent_at: Instant,
     /// The number of packets since the last acknowledgment that were sent after [`MAX_SILENCE`].
     silences: u32,
+    /// The time at which the first acknowledged packet was sent.
+    reachable_since: Option<Instant>,
 }
 
 impl Controller for MinRateCubic {
@@ -67,6 +80,7 @@ impl Controller for MinRateCubic {
     }
 
     fn on_ack(&mut self, now: Instant, sent: Instant, bytes: u64, app_limited: bool, rtt: &RttEstimator) {
+        self.reachable_since.get_or_insert(sent);
         self.cubic.on_ack(now, sent, bytes, app_limited, rtt);
     }
 
@@ -78,7 +92,9 @@ impl Controller for MinRateCubic {
 
     fn on_congestion_event(&mut self, now: Instant, sent: Instant, is_persistent: bool, lost_bytes: u64) {
         self.in_flight_bytes = self.in_flight_bytes.saturating_sub(lost_bytes);
-        self.cubic.on_congestion_event(now, sent, is_persistent, lost_bytes);
+        if self.reachable_since.is_some_and(|since| sent > since) {
+            self.cubic.on_congestion_event(now, sent, is_persistent, lost_bytes);
+        }
     }
 
     fn on_mtu_update(&mut self, mtu: u16) {

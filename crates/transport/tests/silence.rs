@@ -226,6 +226,40 @@ async fn saturated_link_carries_data_and_causes_no_outage() {
     }
 }
 
+#[tokio::test(start_paused = true)]
+async fn connection_after_outage_is_fast() {
+    let ca = CertificateAuthority::create("test").expect("a CA");
+    for (from, to) in [(1, 2), (2, 1)] {
+        for outage_ms in [0, 100, 700, 2_000] {
+            let net =
+                SimNetwork::new(1, Conditions { delay: Duration::from_millis(40), ..Conditions::default() });
+            let [(_listener, mut accepted), (dialer, mut dialed)] =
+                [1, 2].map(|port| side(&net, port, &ca, &ca.issue_node(&[]).expect("a node")));
+            net.partition_one_way(address(from), address(to), outage_ms > 0);
+            let heal = async {
+                sleep(Duration::from_millis(outage_ms)).await;
+                net.partition_one_way(address(from), address(to), false);
+            };
+            tokio::join!(dialer.connect(address(1), Protocol::Node, None), heal).0.expect("a connection");
+            let started_at = Instant::now();
+            for events in [&mut accepted, &mut dialed] {
+                let Some(ConnectionEvent::Established(connection)) = events.recv().await else {
+                    panic!("no connection");
+                };
+                assert!(try_send(&connection, Priority::Foreground, 1, 1 << 20));
+            }
+            for events in [&mut accepted, &mut dialed] {
+                wait_for(events, |event| matches!(event, ConnectionEvent::Frames { .. })).await;
+            }
+            let elapsed = started_at.elapsed();
+            assert!(
+                elapsed < Duration::from_secs(2),
+                "{elapsed:?} after {outage_ms} ms without packets from {from}"
+            );
+        }
+    }
+}
+
 /// Connects two nodes, and pauses both for `seconds`, `offset_ms` after a request.
 ///
 /// If its acknowledgment arrives after the pause, QUIC counts the pause as a round trip.
