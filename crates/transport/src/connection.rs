@@ -4,7 +4,7 @@
 //! Background traffic has its own stream. QUIC sends pending foreground data first, so requests do not queue
 //! behind background traffic.
 //!
-//! On a slow link, megabytes of foreground data can wait for many seconds. Connections between nodes therefore have a
+//! On a slow link, foreground data can wait for many seconds. Connections between nodes therefore have a
 //! third stream for control messages. QUIC sends it first, and it shares no buffer or memory pool with the data.
 
 use std::collections::VecDeque;
@@ -25,6 +25,7 @@ use crate::frame::{Decoder, Frame, FrameHeader, Kind, MAX_FRAME_BYTES};
 use crate::identity::{Credentials, PeerIdentity, Role, peer_chain};
 use crate::peer_pools::PeerPools;
 use crate::pki::unix_time;
+use crate::queue_delay::{self, QueueDelay};
 use crate::send_buffer::{SendBuffer, SendGuard};
 use crate::settings::{
     CLIENT_FRAME_TIMEOUT, CONTROL_BUFFER_BYTES, HANDSHAKE_TIMEOUT, IDLE_TICKS, LARGE_FRAME_THRESHOLD_BYTES,
@@ -55,9 +56,13 @@ const SLOW_READER_REASON: &str = "the client is not reading its replies";
 /// The number of QUIC priorities for the large frames of one [`Priority`].
 const LARGE_FRAME_PRIORITIES: i32 = 1 << 29;
 
-/// A large frame queued for sending, with its permits from the connection's memory pool and the pool shared
-/// with other connections, and the sender's guard.
-type QueuedLargeFrame = (Frame, (BytePermit, Option<BytePermit>, Option<SendGuard>));
+/// A large frame that waits to be sent.
+struct QueuedLargeFrame {
+    frame: Frame,
+    queued_at: Instant,
+    /// The permits from the connection's memory pool and the pool shared with other connections, and the sender's guard.
+    held: (BytePermit, Option<BytePermit>, Option<SendGuard>),
+}
 
 /// The send priority of a frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -152,7 +157,8 @@ impl SendPermit {
             Priority::Control | Priority::Foreground => &connection.inner.large_foreground,
             Priority::Background => &connection.inner.large_background,
         };
-        queue.send((frame, (own, shared, guard))).map_err(|_| SendError::Closed)
+        let queued = QueuedLargeFrame { frame, queued_at: Instant::now(), held: (own, shared, guard) };
+        queue.send(queued).map_err(|_| SendError::Closed)
     }
 }
 
@@ -177,6 +183,7 @@ struct Inner {
     control: SendBuffer,
     foreground: SendBuffer,
     background: SendBuffer,
+    foreground_delay: QueueDelay,
     large_foreground: mpsc::UnboundedSender<QueuedLargeFrame>,
     large_background: mpsc::UnboundedSender<QueuedLargeFrame>,
     /// The memory pool for large frames that are queued for sending.
@@ -277,7 +284,7 @@ impl Connection {
     ///
     /// Returns [`SendError`] if the frame cannot be queued. No part of the frame is sent in that case.
     pub fn send(&self, frame: Frame) -> Result<(), SendError> {
-        self.inner.is_used.store(true, Ordering::Relaxed);
+        self.admit(Priority::Foreground, &frame.header())?;
         if frame.body.len() <= LARGE_FRAME_THRESHOLD_BYTES {
             return self.inner.foreground.push(&frame);
         }
@@ -324,11 +331,21 @@ impl Connection {
         mut guard: Option<SendGuard>,
         encode: impl FnOnce(&mut Vec<u8>),
     ) -> Result<(), SendError> {
-        self.inner.is_used.store(true, Ordering::Relaxed);
+        self.admit(priority, &header)?;
         match self.send_buffer(priority).push_with(header, &mut guard, encode)? {
             Some(large) => self.send_on_own_stream(priority, large, guard),
             None => Ok(()),
         }
+    }
+
+    /// Marks the connection as used, and refuses a request to a node that would queue for too long.
+    fn admit(&self, priority: Priority, header: &FrameHeader) -> Result<(), SendError> {
+        self.inner.is_used.store(true, Ordering::Relaxed);
+        let is_limited = priority == Priority::Foreground && self.protocol() == Protocol::Node;
+        if is_limited && !self.inner.foreground_delay.admit(header) {
+            return Err(if self.is_closed() { SendError::Closed } else { SendError::Busy });
+        }
+        Ok(())
     }
 
     /// Returns `true` if the send buffer for `priority` is at least half full.
@@ -502,6 +519,7 @@ pub(crate) async fn establish(
         control: SendBuffer::new(CONTROL_BUFFER_BYTES, SEND_BUFFER_FRAMES, None),
         foreground: send_buffer(client_limits.map(|client_limits| client_limits.send_memory.clone())),
         background: send_buffer(None),
+        foreground_delay: QueueDelay::default(),
         large_foreground,
         large_background,
         large_send_memory: ByteSemaphore::new(
@@ -683,12 +701,16 @@ async fn deliver(
 fn handle_control_frame(connection: &Connection, frame: &Frame) -> bool {
     match frame.kind {
         Kind::Ping => {
+            let pong = Frame { method: frame.method, ..Frame::control(Kind::Pong, frame.id) };
             // If the send buffer is full, its other frames also show that this side is alive.
-            let _ = connection.send_buffer(Priority::Control).push(&Frame::control(Kind::Pong, frame.id));
+            let _ = connection.send_buffer(Priority::Control).push(&pong);
             false
         }
         Kind::Pong => {
             connection.record_pong(frame.id);
+            if frame.method == queue_delay::PING_METHOD {
+                connection.inner.foreground_delay.on_pong(frame.id, connection.elapsed_ms());
+            }
             false
         }
         Kind::Request | Kind::Reply | Kind::Cancel | Kind::GoAway => true,
@@ -718,7 +740,13 @@ async fn send_large(
             _ = connection.inner.quic.closed() => return,
             frame = frames.recv() => frame,
         };
-        let Some((frame, _permits)) = frame else { return };
+        let Some(QueuedLargeFrame { frame, queued_at, held: _held }) = frame else { return };
+        // Background requests have their own flow control, and are still useful if they arrive late.
+        if priority == Priority::Foreground
+            && frame.expires_at(queued_at).is_some_and(|at| at < Instant::now())
+        {
+            continue;
+        }
         let bytes = frame.size();
         // If a node does not accept the frame in time, only the stream is reset. The connection stays open,
         // and the requester has its own timeout. A client is disconnected instead.
@@ -868,6 +896,11 @@ async fn monitor_liveness(connection: Connection, sink: EventSink) {
                     connection.close("the process was paused");
                 }
                 last_tick = Instant::now();
+                // After a local stall, pongs may still be unread.
+                if !is_late {
+                    let send = |ping: &Frame| connection.inner.foreground.push(ping).is_ok();
+                    connection.inner.foreground_delay.on_tick(connection.elapsed_ms(), send);
+                }
                 let is_awaiting_reply = connection.inner.is_awaiting_reply.load(Ordering::Relaxed);
                 let is_used = connection.inner.is_used.swap(false, Ordering::Relaxed) || is_awaiting_reply;
                 idle_ticks = if is_used || awaiting_ack || silence > 0 { 0 } else { idle_ticks + 1 };

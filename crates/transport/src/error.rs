@@ -41,8 +41,9 @@ pub enum ConnectError {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum SendError {
-    /// The send buffer is full.
-    #[error("the connection's send buffer is full")]
+    /// The send buffer is full, or so slow that a request to a node would wait for more than a second and more than half of
+    /// its time to live.
+    #[error("the connection's send buffer is full or drains too slowly")]
     Busy,
     /// The connection is closed.
     #[error("the connection is closed")]

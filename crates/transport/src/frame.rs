@@ -7,7 +7,10 @@
 //! Numbers are little-endian. The length is checked before memory is allocated. The time to live is relative,
 //! so clocks need not be synchronized; 0 means no limit.
 
+use std::time::Duration;
+
 use bytes::{Buf, BufMut, Bytes};
+use tokio::time::Instant;
 
 use crate::settings::LARGE_FRAME_THRESHOLD_BYTES;
 
@@ -117,6 +120,12 @@ impl Frame {
     #[must_use]
     pub const fn control(kind: Kind, id: u64) -> Self {
         Self { kind, method: 0, id, ttl: 0, body: Bytes::new() }
+    }
+
+    /// Returns the end of the time to live that began at `start`, if this is a request that has one.
+    #[must_use]
+    pub fn expires_at(&self, start: Instant) -> Option<Instant> {
+        (self.kind == Kind::Request && self.ttl > 0).then(|| start + Duration::from_micros(self.ttl.into()))
     }
 
     /// Returns the size of the encoded frame in bytes.

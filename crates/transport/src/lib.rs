@@ -18,6 +18,7 @@ mod join;
 mod peer_pools;
 mod pki;
 mod pool;
+mod queue_delay;
 // Only Gramme uses this module. It is not part of the stable API.
 #[doc(hidden)]
 pub mod raw;

@@ -8,7 +8,7 @@ use gramme_transport::raw::{
     RpcClient,
 };
 use gramme_transport::sim::{Bottleneck, Conditions, SimNetwork};
-use gramme_transport::{CertificateAuthority, Credentials, IssuedCertificate};
+use gramme_transport::{CertificateAuthority, Credentials, IssuedCertificate, SendError};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
 
@@ -224,6 +224,77 @@ async fn saturated_link_carries_data_and_causes_no_outage() {
             "{bottleneck:?}: {result:?}"
         );
     }
+}
+
+/// The fate of the requests on a narrow link.
+#[derive(Debug, Default)]
+struct Queueing {
+    refused: usize,
+    received: usize,
+    /// The highest number of requests that were accepted and had not arrived.
+    max_queued: usize,
+    max_delay_ms: u64,
+}
+
+/// Sends a request of `size` bytes every `interval_ms` for two minutes, over a link that carries 100 kB per second.
+async fn send_over_narrow_link(size: usize, interval_ms: u64, ttl_seconds: u32) -> Queueing {
+    let ca = CertificateAuthority::create("test").expect("a CA");
+    let net = SimNetwork::new(1, Conditions { delay: Duration::from_millis(40), ..Conditions::default() });
+    let [(_receiver, mut received), (sender, _events)] =
+        [1, 2].map(|port| side(&net, port, &ca, &ca.issue_node(&[]).expect("a node")));
+    let connection = sender.connect(address(1), Protocol::Node, None).await.expect("a connection");
+    let bottleneck = Bottleneck { bytes_per_second: 100_000, max_delay: Duration::from_millis(200) };
+    net.add_bottleneck(&[address(2)], bottleneck);
+    let mut result = Queueing::default();
+    let mut queued = 0;
+    for now_ms in (0..120_000).step_by(interval_ms as usize) {
+        let header = FrameHeader { kind: Kind::Request, method: 1, id: now_ms, ttl: ttl_seconds * 1_000_000 };
+        match connection.send(header.with_body(vec![0; size].into())) {
+            Ok(()) => queued += 1,
+            Err(error) => {
+                assert_eq!(error, SendError::Busy);
+                result.refused += 1;
+                connection
+                    .send(Frame { ttl: 1, ..Frame::control(Kind::Reply, 0) })
+                    .expect("room for a reply");
+            }
+        }
+        while let Ok(event) = received.try_recv() {
+            let ConnectionEvent::Frames { frames, .. } = event else { continue };
+            for request in frames.iter().filter(|frame| frame.kind == Kind::Request) {
+                queued -= 1;
+                result.received += 1;
+                result.max_delay_ms = result.max_delay_ms.max(now_ms - request.id);
+            }
+        }
+        result.max_queued = result.max_queued.max(queued);
+        sleep(Duration::from_millis(interval_ms)).await;
+    }
+    result
+}
+
+#[tokio::test(start_paused = true)]
+async fn congested_link_queues_only_recent_requests() {
+    for size in [2_400, 4_000, 16_000] {
+        let result = send_over_narrow_link(size, 20, 5).await;
+        assert!(result.max_queued <= 150, "{size} bytes: {result:?}");
+        assert!(result.received * size >= 10_000_000, "{size} bytes: {result:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn request_with_enough_time_is_not_refused() {
+    for (size, ttl_seconds) in [(1_500, 1), (2_400, 120), (2_400, 0)] {
+        let result = send_over_narrow_link(size, 20, ttl_seconds).await;
+        assert_eq!(result.refused, 0, "{size} bytes, {ttl_seconds} s");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn expired_large_request_is_not_sent() {
+    let result = send_over_narrow_link(100_000, 400, 5).await;
+    // QUIC has already accepted four requests, and another waits for a stream.
+    assert!(result.max_delay_ms <= 12_000 && result.received >= 100, "{result:?}");
 }
 
 #[tokio::test(start_paused = true)]

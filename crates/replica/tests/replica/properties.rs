@@ -5,7 +5,7 @@ use gramme_api::{
 };
 use gramme_object::WriteOp;
 use gramme_quorum::PutError;
-use gramme_step::{ClientRequestId, Input, RequestId};
+use gramme_step::{ClientRequestId, Effect, Input, Instant, Now, RequestId};
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::Heartbeat;
 
@@ -137,4 +137,25 @@ fn read_only_bucket_accepts_only_restored_backups() {
     set(&mut harness, false);
     harness.put(5, client_put("w"));
     assert!(!harness.take_writes().is_empty(), "the bucket is writable again");
+}
+
+/// A congested connection would refuse it otherwise.
+#[test]
+fn change_is_sent_without_time_to_live() {
+    let harness = harness(3);
+    let change =
+        PropertiesChange::Set(PropertiesPatch { read_only: Some(true), ..PropertiesPatch::default() });
+    let request = ClientRequest::SetProperties { scope: Harness::scope("b"), change, timeout_ms: 1_000 };
+    let now = Now { monotonic: Instant(harness.now), wall_clock_us: WALL_CLOCK_US + harness.now };
+    let mut effects = Vec::new();
+    harness.replica.lock_shard(0).step(
+        now,
+        Input::Client { request_id: ClientRequestId(1), request },
+        &mut effects,
+    );
+    let ttls = effects.iter().filter_map(|effect| match effect {
+        Effect::Send { ttl_us, message: PeerMessage::Properties(_), .. } => Some(*ttl_us),
+        _ => None,
+    });
+    assert_eq!(Vec::from_iter(ttls), [0, 0]);
 }

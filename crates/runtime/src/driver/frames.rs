@@ -4,7 +4,6 @@
 //! (`object/src/message.rs`). The transport's memory limits cover them while they wait.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use gramme_api::{ClientRequest, Response};
 use gramme_base::ClusterVersion;
@@ -180,7 +179,7 @@ impl Worker {
                 }
                 let now = Instant::now();
                 let frames =
-                    frames.into_iter().filter(|frame| expires_at(frame, received).is_none_or(|at| now <= at));
+                    frames.into_iter().filter(|frame| frame.expires_at(received).is_none_or(|at| now <= at));
                 match (connection.protocol(), connection.role()) {
                     (Protocol::Node, Role::Node(node)) => self.on_peer_frames(*node, &connection, frames),
                     _ => {
@@ -205,7 +204,7 @@ impl Worker {
     #[cold]
     fn decode_large(&self, connection: Connection, frame: Frame, received: Instant, permit: RecvPermit) {
         let header = frame.header();
-        let expires_at = expires_at(&frame, received);
+        let expires_at = frame.expires_at(received);
         let supported = self.replica.supported_version();
         let worker = self.queues[self.index].clone();
         let shared = Arc::clone(&self.shared);
@@ -318,7 +317,7 @@ impl Worker {
         if is_removed && !matches!(connection.role(), Role::Client(_)) {
             return connection.close(REMOVED);
         }
-        let arrival = Arrival { id: frame.id, bytes: frame.size(), expires_at: expires_at(&frame, received) };
+        let arrival = Arrival { id: frame.id, bytes: frame.size(), expires_at: frame.expires_at(received) };
         let Frame { kind, method, id, body, .. } = frame;
         match kind {
             Kind::Request => match ClientMessage::decode(method, body, self.replica.supported_version()) {
@@ -498,12 +497,6 @@ const fn transport_priority(message: &PeerMessage) -> gramme_transport::raw::Pri
         Priority::Foreground => gramme_transport::raw::Priority::Foreground,
         Priority::Background => gramme_transport::raw::Priority::Background,
     }
-}
-
-/// Returns the time after which the sender of `frame` no longer waits, if it is a request with a time to live.
-fn expires_at(frame: &Frame, received: Instant) -> Option<Instant> {
-    (frame.kind == Kind::Request && frame.ttl > 0)
-        .then(|| received + Duration::from_micros(u64::from(frame.ttl)))
 }
 
 fn reply_header(id: u64, message: &ClientMessage) -> FrameHeader {
