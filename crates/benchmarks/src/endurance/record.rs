@@ -231,11 +231,12 @@ impl Recorder {
             steal_percent,
         };
         println!(
-            "{:5} s      {:6} operations  p50 {:7.1} ms  p99 {:7.1} ms  failed {:4}  memory {:4} MB  disk {:?} MB  files {:4}  \
-             keys {}  steal {steal_percent:.0} %",
+            "{:5} s      {:6} operations  p50 {:7.1} ms  p90 {:7.1} ms  p99 {:7.1} ms  failed {:4}  memory {:4} MB  \
+             disk {:?} MB  files {:4}  keys {}  steal {steal_percent:.0} %",
             sample.end.as_secs(),
             sample.results.latencies.len(),
             sample.results.quantile_ms(0.5),
+            sample.results.quantile_ms(0.9),
             sample.results.quantile_ms(0.99),
             sample.results.failed(),
             sample.max(|usage| usage.memory_bytes) / 1_000_000,

@@ -182,6 +182,7 @@ impl Sites<'_, '_> {
         sleep(duration / 2);
         self.set_links(HEALTHY);
         let ended_at = Instant::now();
+        println!("the link is healthy");
         if event == SiteEvent::Destroy {
             self.rebuild_south()?;
         }
