@@ -41,11 +41,13 @@ const PAGE_KEYS: usize = 32;
 /// The limits for the repairs in flight to one peer. The last row can exceed the size.
 const MAX_WINDOW_ROWS: usize = 512;
 const MAX_WINDOW_BYTES: usize = 2 << 20;
-/// The initial window. Only rejected or lost rows reduce it further.
+/// The initial window. Only rejected or lost rows reduce it further, because the peer's syncs vary by more than the target delay.
 const BASE_WINDOW_ROWS: usize = 64;
-/// The number of rows by which a smaller window grows with each tick.
-const WINDOW_STEP_ROWS: usize = 32;
-/// The time for which a row may queue, or a quarter of the round trip if that is longer, in microseconds.
+/// The initial window for a peer that is so far away that its target delay exceeds this variation.
+const FAR_BASE_WINDOW_ROWS: usize = 16;
+/// The network's round trip from which that applies, in microseconds.
+const FAR_ROUND_TRIP_US: u64 = 40_000;
+/// The time for which a row may queue, or an eighth of the fastest reply if that is longer, in microseconds.
 const TARGET_DELAY_US: u64 = 2_000;
 /// The time after which an unanswered row may count as lost, in microseconds.
 const RESEND_AFTER_US: u64 = 1_000_000;
@@ -87,7 +89,9 @@ struct Delivery {
     in_flight_bytes: usize,
     window_rows: usize,
     /// The shortest time in which the peer has stored a row, in microseconds.
-    round_trip_us: Option<u64>,
+    fastest_reply_us: Option<u64>,
+    /// The network's round trip, in microseconds.
+    round_trip_us: u64,
     /// The newest request whose row the peer has stored or rejected.
     newest_answered: Option<RequestId>,
     /// The time without progress after which a probe is sent, in microseconds.
@@ -218,7 +222,7 @@ impl CatchUp {
                 delivery.newest_answered = delivery.newest_answered.max(Some(id));
                 // The next silence needs a probe before it ends the delivery.
                 delivery.probe_after_us = delivery.probe_after_us.min(RESPONSE_TIMEOUT_US / 2);
-                delivery.pace.advance(cx, row.hashed_key.hash);
+                delivery.pace.advance(cx, row.hashed_key.hash, delivery.round_trip_us);
                 delivery.adapt_window(cx.now.monotonic.since(sent_at));
             }
             // These errors may affect only this key or its partition.
@@ -292,15 +296,18 @@ impl Backlog {
             Stage::Outage => true,
             Stage::Delivering(_) => false,
         };
+        let round_trip_us = local.cluster.clock.round_trip_us(peer);
+        let base_rows = base_window_rows(round_trip_us);
         if is_due && self.writes >= MIN_WRITES {
             self.stage = Stage::Delivering(Box::new(Delivery {
-                window_rows: BASE_WINDOW_ROWS,
+                window_rows: base_rows,
                 probe_after_us: RESEND_AFTER_US,
                 pace: Pace::new(local.cx),
                 ..Delivery::default()
             }));
         }
         let Stage::Delivering(delivery) = &mut self.stage else { return true };
+        delivery.round_trip_us = round_trip_us;
         let is_stalled = delivery.is_waiting() && now.since(delivery.progress_at) >= RESPONSE_TIMEOUT_US;
         if !keeps_up && (is_stalled || delivery.pace.is_behind(now)) {
             self.wait_in(Stage::Congested);
@@ -318,8 +325,8 @@ impl Backlog {
         if delivery.next_tick_at <= now {
             delivery.next_tick_at = now + NOTICE_INTERVAL_US;
             delivery.retry_unanswered(local, peer);
-            if delivery.window_rows < BASE_WINDOW_ROWS {
-                delivery.window_rows = BASE_WINDOW_ROWS.min(delivery.window_rows + WINDOW_STEP_ROWS);
+            if delivery.window_rows < base_rows {
+                delivery.window_rows = base_rows.min(delivery.window_rows + base_rows / 2);
             }
             if delivery.has_work() && !delivery.pace.is_behind(now) {
                 send_notice(local.cx, peer, peer);
@@ -365,11 +372,12 @@ impl Delivery {
 
     /// Changes the window by one row, after the peer has stored a row in `elapsed_us`.
     fn adapt_window(&mut self, elapsed_us: u64) {
-        let round_trip_us = self.round_trip_us.unwrap_or(elapsed_us).min(elapsed_us);
-        self.round_trip_us = Some(round_trip_us);
-        if elapsed_us - round_trip_us > TARGET_DELAY_US.max(round_trip_us / 4) {
-            self.window_rows -= usize::from(self.window_rows > BASE_WINDOW_ROWS);
-        } else if self.window_rows >= BASE_WINDOW_ROWS && self.in_flight.len() >= self.window_rows / 2 {
+        let fastest_us = self.fastest_reply_us.unwrap_or(elapsed_us).min(elapsed_us);
+        self.fastest_reply_us = Some(fastest_us);
+        let base_rows = base_window_rows(self.round_trip_us);
+        if elapsed_us - fastest_us > TARGET_DELAY_US.max(fastest_us / 8) {
+            self.window_rows -= usize::from(self.window_rows > base_rows);
+        } else if self.window_rows >= base_rows && self.in_flight.len() >= self.window_rows / 2 {
             // A window that is not used says nothing about the peer, and would allow a burst later.
             self.window_rows = MAX_WINDOW_ROWS.min(self.window_rows + 1);
         }
@@ -429,6 +437,10 @@ impl Delivery {
             self.in_flight.insert(id, SentRow { row, sent_at: local.cx.now.monotonic });
         }
     }
+}
+
+const fn base_window_rows(round_trip_us: u64) -> usize {
+    if round_trip_us >= FAR_ROUND_TRIP_US { FAR_BASE_WINDOW_ROWS } else { BASE_WINDOW_ROWS }
 }
 
 fn is_alive(cluster: &ClusterState, peer: NodeId) -> bool {

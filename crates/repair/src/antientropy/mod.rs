@@ -62,7 +62,7 @@ use lag::LagTracker;
 use leaf::{LeafComparison, RESPONSE_TIMEOUT_US, compared_key, send_repair};
 use order::enqueue_differing;
 use partitions::PartitionTable;
-use pause::{NOTICE_INTERVAL_US, Pause, send_notice};
+use pause::{NOTICE_INTERVAL_US, Pause, pause_limit_us, send_notice};
 use peer::{DigestKind, Exchange, PeerSchedule, RowRequest};
 use recovery::RecoveryProgress;
 use retirement::ActorRetirement;
@@ -343,9 +343,10 @@ impl AntiEntropy {
         if local.cx.stats.partitions_recovering > 0 {
             return;
         }
+        let limit_us = pause_limit_us(local);
         for (id, peer) in &mut self.peers {
-            if (is_local || *id == node) && self.transfers.pending_from(local, *id).next().is_none() {
-                peer.pause.on_notice(local.cx);
+            if (is_local || *id == node) && !self.transfers.is_moving_from(local, *id) {
+                peer.pause.on_notice(local.cx, limit_us);
             }
         }
     }

@@ -8,9 +8,12 @@
 //! missed keys stops its notices when it falls behind a listing ([`Pace`]), and each node limits the total time ([`Pause`]).
 
 use gramme_ring::{KeyHash, NodeId};
-use gramme_step::{Instant, StepContext};
+use gramme_shard::ShardContext;
+use gramme_step::{Instant, SCAN_BATCH_ROWS, StepContext};
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::CatchingUp;
+
+use super::peer::MAX_COMPARISONS;
 
 /// The interval between the notices of one sender, in microseconds.
 pub(crate) const NOTICE_INTERVAL_US: u64 = 500_000;
@@ -20,13 +23,25 @@ const NOTICE_VALIDITY_US: u64 = 3 * NOTICE_INTERVAL_US;
 const GRACE_US: u64 = 10_000_000;
 /// The assumed time that an exchange needs for a key, apart from the rate limit, in microseconds.
 const LISTING_US_PER_KEY: u64 = 100;
+/// The number of keys that an exchange lists in one round trip. Each page needs one for its keys, and one for its repairs.
+const KEYS_PER_ROUND_TRIP: u64 = (MAX_COMPARISONS * SCAN_BATCH_ROWS / 2) as u64;
+/// The longest round trip that is attributed to distance instead of congestion, in microseconds.
+const MAX_ROUND_TRIP_US: u64 = 250_000;
 
 /// Estimates the time in which an exchange between healthy nodes lists this shard, in microseconds.
 ///
 /// The current rate limit is no measure, because it is low on a slow node.
-fn listing_us(cx: &StepContext) -> u64 {
+fn listing_us(cx: &StepContext, round_trip_us: u64) -> u64 {
     let bytes_per_ms = (cx.throttle.max_rate() >> cx.shard_range.depth) / 1_000;
-    cx.stats.keys * LISTING_US_PER_KEY + cx.stats.object_bytes / bytes_per_ms.max(1) * 1_000
+    let us_per_key = LISTING_US_PER_KEY + round_trip_us.min(MAX_ROUND_TRIP_US) / KEYS_PER_ROUND_TRIP;
+    cx.stats.keys * us_per_key + cx.stats.object_bytes / bytes_per_ms.max(1) * 1_000
+}
+
+/// Returns the limit for the total length of the pauses with one peer, in microseconds. Any connected peer may be the sender.
+pub(super) fn pause_limit_us(local: &ShardContext<'_>) -> u64 {
+    let peers = local.cluster.peers.connected();
+    let round_trip_us = peers.into_iter().map(|node| local.cluster.clock.round_trip_us(node)).max();
+    GRACE_US + listing_us(local.cx, round_trip_us.unwrap_or(0))
 }
 
 /// Notifies the peer `to` that `node` is receiving missed writes.
@@ -52,10 +67,11 @@ impl Pace {
         self.behind_at <= now
     }
 
-    pub(super) fn advance(&mut self, cx: &StepContext, hash: KeyHash) {
+    pub(super) fn advance(&mut self, cx: &StepContext, hash: KeyHash, round_trip_us: u64) {
         let Some(distance) = hash.0.checked_sub(self.position) else { return };
         let shard_bits = u64::BITS - u32::from(cx.shard_range.depth);
-        let saved_us = ((u128::from(distance) * u128::from(listing_us(cx))) >> shard_bits) as u64;
+        let saved_us =
+            ((u128::from(distance) * u128::from(listing_us(cx, round_trip_us))) >> shard_bits) as u64;
         self.position = hash.0;
         // A fast start must not hide that the sender has become slow.
         self.behind_at = (self.behind_at + saved_us).min(cx.now.monotonic + GRACE_US);
@@ -75,8 +91,8 @@ impl Pause {
         self.until
     }
 
-    pub(super) fn on_notice(&mut self, cx: &StepContext) {
-        if self.spent_us < GRACE_US + listing_us(cx) {
+    pub(super) fn on_notice(&mut self, cx: &StepContext, limit_us: u64) {
+        if self.spent_us < limit_us {
             let until = cx.now.monotonic + NOTICE_VALIDITY_US;
             self.spent_us += until.since(self.until.max(cx.now.monotonic));
             self.until = until;

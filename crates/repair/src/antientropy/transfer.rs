@@ -160,6 +160,12 @@ impl PartitionTransfers {
         inbound.into_iter().filter(move |_| !is_paused).chain(drains)
     }
 
+    /// Returns `true` if a change of owners waits for data from `peer`. A current owner requests drains only for tombstone GC.
+    pub(super) fn is_moving_from(&self, local: &ShardContext<'_>, peer: NodeId) -> bool {
+        let map = &local.cluster.map;
+        self.pending_from(local, peer).any(|id| !map.is_stable(id) || !map.layout().is_any_owner(id, peer))
+    }
+
     /// Returns `true` if routine anti-entropy should compare a differing partition with `peer`, which is not
     /// the case while its initial transfer is pending.
     pub(super) fn is_compared(&self, local: &ShardContext<'_>, peer: NodeId, partition: PartitionId) -> bool {

@@ -9,7 +9,9 @@ use gramme_object::{Command, IncomingObject, Key, Object, STRICT_TYPE};
 use gramme_ring::NodeId;
 use gramme_step::{Input, Limits, RequestId, ScanPage, StoredState};
 use gramme_wire::PeerMessage;
-use gramme_wire::peer::{CatchingUp, LatencyReport, Repair, ReplicaStatus, StrictReply};
+use gramme_wire::peer::{
+    CatchingUp, Drain, Heartbeat, LatencyReport, Repair, ReplicaStatus, RequestHeader, StrictReply,
+};
 
 use crate::harness::*;
 use crate::health::run_exchanges;
@@ -282,20 +284,34 @@ fn write_that_fails_during_delivery_is_delivered() {
     assert!(answer_repairs(&mut harness, ReplicaStatus::DoneSynced).contains_key(&key()));
 }
 
+/// Delivers a heartbeat from C with a round trip of `micros`.
+fn set_round_trip(harness: &mut Harness, micros: u64) {
+    let echo = Some(harness.echo());
+    harness.now += micros;
+    // C's clock jumps, so that the earlier heartbeats no longer count.
+    let wall_clock_us = WALL_CLOCK_US + harness.now + SECOND / 2;
+    let heartbeat = Box::new(Heartbeat { echo, wall_clock_us, ..default_heartbeat() });
+    harness.step(Input::Message { from: C, id: RequestId(1), message: PeerMessage::Heartbeat(heartbeat) });
+}
+
 #[test]
 fn window_grows_only_while_rows_do_not_queue() {
-    let mut harness = with_missed_writes(LIMITS);
-    reconnect(&mut harness);
-    let repairs = harness.sent.iter().filter(|(.., message)| message.name() == "Repair");
-    let ids: Vec<_> = repairs.map(|(_, id, _)| *id).collect();
-    // The time between the replies, and the window after each.
-    let replies = [(80_000, 1), (0, 2), (20_000, 3), (1, 2), (0, 1), (0, 0), (0, 0)];
-    let mut sent = WINDOW;
-    for (answered, (delay_us, growth)) in replies.into_iter().enumerate() {
-        harness.now += delay_us;
-        harness.acknowledge(C, ids[answered], ReplicaStatus::DoneSynced);
-        sent = sent.max(answered + 1 + WINDOW + growth);
-        assert_eq!(recipients(&harness, "Repair").len(), sent);
+    // A near owner replies so late because of its disk.
+    for (round_trip_us, window) in [(0, WINDOW), (30_000, WINDOW), (79_000, 16)] {
+        let mut harness = with_missed_writes(LIMITS);
+        set_round_trip(&mut harness, round_trip_us);
+        reconnect(&mut harness);
+        let repairs = harness.sent.iter().filter(|(.., message)| message.name() == "Repair");
+        let ids: Vec<_> = repairs.map(|(_, id, _)| *id).collect();
+        // The time between the replies, and the window after each.
+        let replies = [(80_000, 1), (0, 2), (10_000, 3), (1, 2), (0, 1), (0, 0), (0, 0)];
+        let mut sent = window;
+        for (answered, (delay_us, growth)) in replies.into_iter().enumerate() {
+            harness.now += delay_us;
+            harness.acknowledge(C, ids[answered], ReplicaStatus::DoneSynced);
+            sent = sent.max(answered + 1 + window + growth);
+            assert_eq!(recipients(&harness, "Repair").len(), sent, "{round_trip_us} us");
+        }
     }
 }
 
@@ -530,4 +546,45 @@ fn recovery_does_not_pause() {
     receive_notice(&mut harness, C);
     wait(&mut harness, SECOND);
     assert!(recipients(&harness, "Roots").contains(&C));
+}
+
+#[test]
+fn far_peer_allows_longer_pause() {
+    for (round_trip_us, is_paused) in [(0, false), (250_000, true)] {
+        let mut harness = with_missed_writes(LIMITS);
+        for number in KEYS..1_000 {
+            harness.step(Input::PeerDown(C));
+            write(&mut harness, ClientPut { key: numbered(number), ..client_put("v") });
+        }
+        set_round_trip(&mut harness, round_trip_us);
+        for _ in 0..11 {
+            reconnect(&mut harness);
+            receive_notice(&mut harness, C);
+            wait(&mut harness, SECOND);
+        }
+        assert_eq!(!recipients(&harness, "Roots").contains(&C), is_paused, "{round_trip_us} us");
+    }
+}
+
+/// After an outage, the current owners request drains for their blocked tombstones.
+#[test]
+fn only_drain_of_former_owner_prevents_pause() {
+    for is_owner in [false, true] {
+        let mut harness = harness(4);
+        harness.connect();
+        let layout = harness.replica.layout();
+        let partition = layout
+            .partitions()
+            .find(|id| layout.is_any_owner(*id, LOCAL_ID) && layout.is_any_owner(*id, D) == is_owner)
+            .expect("a partition");
+        let header = RequestHeader { partition, ..harness.header() };
+        harness.step(Input::Message {
+            from: D,
+            id: RequestId(9),
+            message: PeerMessage::Drain(Drain { header }),
+        });
+        receive_notice(&mut harness, LOCAL_ID);
+        wait(&mut harness, SECOND);
+        assert_eq!(recipients(&harness, "Roots").contains(&D), !is_owner);
+    }
 }
