@@ -117,8 +117,7 @@ impl ClusterState {
         );
         cx.timers.set(deadline, Timer::Properties(id));
         for node in others {
-            // A congested connection refuses requests with a time to live, and load must not hold back a revocation.
-            send_records(cx, node, 0, vec![PROPERTIES.encode(&record)]);
+            send_records(cx, node, vec![PROPERTIES.encode(&record)]);
         }
         self.store_record(cx, record, None);
     }
@@ -336,8 +335,7 @@ impl ClusterState {
         let mut records = self.buckets.records().collect::<Vec<_>>();
         records.sort_by_key(|record| (record.scope == marker, StrictKeys::applies_to(&record.scope)));
         for records in records.rchunks(MAX_RECORDS_PER_MESSAGE).rev() {
-            let records = records.iter().copied().map(|record| PROPERTIES.encode(record)).collect();
-            send_records(cx, node, MESSAGE_TTL_US, records);
+            send_records(cx, node, records.iter().copied().map(|record| PROPERTIES.encode(record)).collect());
         }
     }
 }
@@ -347,9 +345,10 @@ fn is_published(scope: &Scope) -> bool {
     scope.bucket_type == USERS || StrictKeys::applies_to(scope)
 }
 
-fn send_records(cx: &mut StepContext, node: NodeId, ttl_us: u64, records: Vec<Bytes>) {
+fn send_records(cx: &mut StepContext, node: NodeId, records: Vec<Bytes>) {
     let id = cx.next_request_id();
-    cx.send(node, id, ttl_us, PeerMessage::Properties(peer::Properties { records }));
+    // A congested connection refuses requests with a time to live, and load must not hold back a revocation.
+    cx.send(node, id, 0, PeerMessage::Properties(peer::Properties { records }));
 }
 
 fn send_ack(cx: &mut StepContext, node: NodeId, id: RequestId, durable: Vec<PropertiesVersion>) {

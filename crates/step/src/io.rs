@@ -85,7 +85,7 @@ pub enum Input {
     Undelivered {
         to: NodeId,
         id: RequestId,
-        /// Whether the undelivered message's destination node is connected but its send queue is full.
+        /// Whether the undelivered message's destination node is connected but its send queue is full or too slow.
         busy: bool,
     },
     /// A connection to the given peer was established.

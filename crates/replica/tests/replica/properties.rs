@@ -139,23 +139,23 @@ fn read_only_bucket_accepts_only_restored_backups() {
     assert!(!harness.take_writes().is_empty(), "the bucket is writable again");
 }
 
-/// A congested connection would refuse it otherwise.
+/// A congested connection would refuse them otherwise.
 #[test]
-fn change_is_sent_without_time_to_live() {
+fn change_and_retry_are_sent_without_time_to_live() {
     let harness = harness(3);
     let change =
         PropertiesChange::Set(PropertiesPatch { read_only: Some(true), ..PropertiesPatch::default() });
     let request = ClientRequest::SetProperties { scope: Harness::scope("b"), change, timeout_ms: 1_000 };
     let now = Now { monotonic: Instant(harness.now), wall_clock_us: WALL_CLOCK_US + harness.now };
-    let mut effects = Vec::new();
-    harness.replica.lock_shard(0).step(
-        now,
-        Input::Client { request_id: ClientRequestId(1), request },
-        &mut effects,
-    );
-    let ttls = effects.iter().filter_map(|effect| match effect {
-        Effect::Send { ttl_us, message: PeerMessage::Properties(_), .. } => Some(*ttl_us),
-        _ => None,
-    });
-    assert_eq!(Vec::from_iter(ttls), [0, 0]);
+    let ttls = |input| {
+        let mut effects = Vec::new();
+        harness.replica.lock_shard(0).step(now, input, &mut effects);
+        Vec::from_iter(effects.iter().filter_map(|effect| match effect {
+            Effect::Send { ttl_us, message: PeerMessage::Properties(_), .. } => Some(*ttl_us),
+            _ => None,
+        }))
+    };
+    assert_eq!(ttls(Input::Client { request_id: ClientRequestId(1), request }), [0, 0]);
+    let message = PeerMessage::Heartbeat(Box::new(Heartbeat { properties: 1, ..default_heartbeat() }));
+    assert_eq!(ttls(Input::Message { from: C, id: RequestId(1), message }), [0]);
 }
