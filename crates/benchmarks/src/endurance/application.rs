@@ -199,6 +199,8 @@ struct Versions {
     acknowledged: Vec<u32>,
     /// The writes with an unknown outcome. They stay valid, because a write that a client gave up on can start late.
     unknown: BTreeMap<usize, Vec<u32>>,
+    /// The entries that were written since they were last verified. The initial data does not count.
+    changed: BTreeSet<usize>,
 }
 
 struct Session {
@@ -269,7 +271,11 @@ pub(super) struct Client<'a> {
 
 impl<'a> Client<'a> {
     pub(super) fn new(application: &'a Application, id: usize) -> Self {
-        let versions = |count| Versions { acknowledged: vec![0; count], unknown: BTreeMap::new() };
+        let versions = |count| Versions {
+            acknowledged: vec![0; count],
+            unknown: BTreeMap::new(),
+            changed: BTreeSet::new(),
+        };
         Self {
             application,
             connections: application.connect(id),
@@ -292,6 +298,7 @@ impl<'a> Client<'a> {
         self.script = String::from_utf8_lossy(&digest).into_owned();
         for table in [Table::Profiles, Table::Orders] {
             (0..self.len(table)).try_for_each(|entry| retry(|| self.write(table, entry)))?;
+            self.tables[table as usize].changed.clear();
         }
         for first in (0..COLLECTION_MEMBERS).step_by(MEMBERS_PER_COMMAND) {
             let members: Vec<_> = (first..first + MEMBERS_PER_COMMAND).map(member).collect();
@@ -371,13 +378,30 @@ impl<'a> Client<'a> {
     /// Reads everything that the client has written, at the other site if there is one.
     pub(super) fn verify(&mut self) -> Result<(), Failure> {
         self.connections = self.application.connect(self.id + 1);
+        for versions in &mut self.tables {
+            versions.changed.extend(0..versions.acknowledged.len());
+        }
+        self.read_changes()?;
+        self.application.read_counters(&mut self.connections)?;
+        self.verify_locks()
+    }
+
+    /// Reads what the client has written since the last call, at the other site.
+    pub(super) fn verify_changes(&mut self) -> Result<(), Failure> {
+        let own = std::mem::replace(&mut self.connections, self.application.connect(self.id + 1));
+        let result = self.read_changes();
+        self.connections = own;
+        result
+    }
+
+    fn read_changes(&mut self) -> Result<(), Failure> {
         for table in TABLES {
-            (0..self.len(table)).try_for_each(|entry| retry(|| self.read(table, entry)).map(drop))?;
+            for entry in std::mem::take(&mut self.tables[table as usize].changed) {
+                retry(|| self.read(table, entry))?;
+            }
         }
         (0..SESSIONS).try_for_each(|slot| retry(|| self.read_session(slot)))?;
-        self.application.read_counters(&mut self.connections)?;
-        retry(|| self.read_messages(false, 1_000))?;
-        self.verify_locks()
+        retry(|| self.read_messages(false, 1_000))
     }
 
     /// Checks that locks are still granted. Mutual exclusion alone also holds if they are not.
@@ -491,6 +515,7 @@ impl<'a> Client<'a> {
             }
         };
         let versions = &mut self.tables[table as usize];
+        versions.changed.insert(entry);
         match &result {
             Ok(()) => {
                 let previous = std::mem::replace(&mut versions.acknowledged[entry], version);

@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, ensure};
 use gramme_testkit::programs::text;
 use gramme_testkit::proxy::{Link, LinkConditions};
+use gramme_testkit::redis::{concurrently, receive};
 use gramme_testkit::{TestCluster, wait_up_to};
 use parking_lot::Mutex;
 use xtask::run::root;
@@ -180,6 +181,14 @@ impl Sites<'_, '_> {
             _ => {}
         }
         sleep(duration / 2);
+        if matches!(event, SiteEvent::OneWay | SiteEvent::Broken | SiteEvent::Restart) {
+            // The load's subscribers cannot check this, because their failures are tolerated.
+            for site in [NORTH, SOUTH] {
+                if let Err(error) = self.check_message(site, site) {
+                    self.operator.recorder.fail(error);
+                }
+            }
+        }
         self.set_links(HEALTHY);
         let ended_at = Instant::now();
         println!("the link is healthy");
@@ -276,21 +285,29 @@ impl Sites<'_, '_> {
     /// Checks that strict keys and messages between the sites work again, because an event tolerates their failures.
     fn check_remote_requests(&self) -> anyhow::Result<()> {
         for site in [NORTH, SOUTH] {
-            let mut connections = self.connections();
-            connections[site].redis(&["INCR", "lock:healed"])?;
-            connections[1 - site].redis(&["SUBSCRIBE", "healed"])?;
-            connections[site].redis(&["PUBLISH", "healed", "yes"])?;
-            connections[1 - site]
-                .with_redis(gramme_testkit::redis::receive)
-                .context("a message has not arrived")?;
+            self.connections()[site].redis(&["INCR", "lock:healed"])?;
+            self.check_message(site, 1 - site)?;
         }
         Ok(())
     }
 
-    /// Pauses the load, and checks the counters and the shared sessions of all events up to `last` at both sites.
+    /// Checks that a subscriber at the site `to` receives a message from the site `from`.
+    fn check_message(&self, from: usize, to: usize) -> anyhow::Result<()> {
+        let channel = format!("check:{from}:{to}");
+        let subscriber = &mut self.connections()[to];
+        subscriber.redis(&["SUBSCRIBE", &channel])?;
+        self.connections()[from].redis(&["PUBLISH", &channel, "hello"])?;
+        subscriber
+            .with_redis(receive)
+            .with_context(|| format!("site {to} has no message from site {from}"))?;
+        Ok(())
+    }
+
+    /// Pauses the load, and checks the clients' recent writes, the counters, and the shared sessions of all events up to `last`.
     fn compare_sites(&self, last: SiteEvent) -> anyhow::Result<()> {
-        let _paused: Vec<_> = self.clients.iter().map(Mutex::lock).collect();
+        let mut paused: Vec<_> = self.clients.iter().map(Mutex::lock).collect();
         catch_up(&self.operator.cluster)?;
+        concurrently(paused.iter_mut().map(|client| &mut **client), |client| Ok(client.verify_changes()?))?;
         let application = self.operator.application;
         let [mut north, mut south] = self.connections();
         ensure!(
