@@ -88,7 +88,7 @@ fn client(ca: &CertificateAuthority) -> Side {
 
 fn request(id: u64, size: usize) -> Frame {
     let body = (0..size).map(|at| at as u8 ^ id as u8).collect::<Vec<_>>().into();
-    Frame { kind: Kind::Request, method: 7, id, ttl: 1_000, body }
+    Frame { kind: Kind::Request, method: 7, id, ttl: u32::MAX, body }
 }
 
 #[tokio::test]
