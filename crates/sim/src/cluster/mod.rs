@@ -194,6 +194,8 @@ pub(crate) struct Cluster {
     is_stepping: bool,
     /// Whether faults, low limits or failing scripts can make a request fail.
     requests_may_fail: bool,
+    /// The longest time for which a node stays down in a planned restart, in microseconds.
+    max_downtime_us: u64,
     /// The total number of times that any node has started during the simulation. Each run of a node writes
     /// with new actors.
     starts: u64,
@@ -331,6 +333,7 @@ impl Cluster {
             inputs: VecDeque::new(),
             is_stepping: false,
             requests_may_fail: true,
+            max_downtime_us: 50_000,
             starts: 0,
             events_this_instant: 0,
             probes: BTreeMap::new(),

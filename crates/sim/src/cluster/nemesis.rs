@@ -207,7 +207,7 @@ impl Cluster {
                 self.schedule(after, Event::DetectDisconnect { between: (node, other) });
             }
         }
-        self.start_later(node, 50_000);
+        self.start_later(node, self.max_downtime_us);
     }
 
     /// Blocks both directions between `node` and another one for `duration` microseconds. Returns the other node.

@@ -8,7 +8,8 @@
 //! The race runs on a new cluster with the run's settings, and with only those of its faults that delay or reject
 //! work. It therefore does not depend on what the other faults have left behind.
 //!
-//! A second race has zone coordinators, and clients at only one site. Its nodes restart, so a distant node must stand in for them.
+//! Other races have clients at only one site, and usually zone coordinators. The nodes of that site restart, so a distant node must
+//! stand in for them. Each receives requests as soon as it runs, before it has connected to its peers.
 
 use bytes::Bytes;
 use gramme_api::{ClientGet, ClientPut, ClientRequest, CoordinatorScope, PlanChange, PlanCommand, Response};
@@ -43,6 +44,10 @@ const CLIENTS: usize = 8;
 const MAX_OPERATIONS: i64 = 150;
 /// The number of operations in a race that must outlast a restart.
 const MAX_RESTART_OPERATIONS: i64 = 400;
+/// The number of races at one site in each run. A handover takes milliseconds, so few of them have a put in it.
+const SITE_RACES: usize = 4;
+/// The longest restart in a race whose clients wait for the node, in microseconds. Its peers consider it failed meanwhile.
+const LONG_DOWNTIME_US: u64 = 1_800_000;
 /// The number of unknown outcomes that ends a race. Each one can double the cost of the check.
 const MAX_UNKNOWN_OUTCOMES: usize = 4;
 /// The time after which no more operations start, in microseconds.
@@ -166,6 +171,8 @@ struct Race {
     string_type: &'static str,
     disturbance: Disturbance,
     site_stage: SiteStage,
+    /// Whether the clients pause while a node is down, so that their operations outlast a long restart.
+    waits_for_restart: bool,
     /// The first error that was not a failed condition.
     failure: Option<PutError>,
     /// The kind of the key that is used besides the string.
@@ -186,6 +193,7 @@ impl Race {
             string_type: REDIS_TYPE,
             disturbance: Disturbance::None,
             site_stage: SiteStage::Done,
+            waits_for_restart: false,
             failure: None,
             started: 0,
             lock_token: 0,
@@ -343,12 +351,14 @@ impl Cluster {
         self.run_race(cluster, race);
     }
 
-    /// Runs a race with zone coordinators for a quarter of all seeds, and adds its violations to this run.
+    /// Runs races at a site that restarts, and adds their violations to this run.
     pub(super) fn assert_routed_puts_atomic_per_site(&mut self) {
-        let mut rng = fork(self.settings.seed, "site race");
-        if rng.random_range(0..4) > 0 {
-            return;
+        for number in 0..SITE_RACES {
+            self.run_site_race(fork(self.settings.seed, &format!("site race {number}")));
         }
+    }
+
+    fn run_site_race(&mut self, mut rng: Rng) {
         let zones: &[&str] = if rng.random() { &["a", "a", "b", "b"] } else { &["a", "b", "c"] };
         let settings = Settings {
             nodes: zones.len(),
@@ -361,7 +371,9 @@ impl Cluster {
         };
         let mut cluster = Self::new(settings);
         cluster.bootstrap_in_zones(zones);
-        cluster.set_coordinator(&[(REDIS_TYPE, BUCKET), (DEFAULT_TYPE, BUCKET)], CoordinatorScope::Zone);
+        let scope =
+            if rng.random_range(0..4) > 0 { CoordinatorScope::Zone } else { CoordinatorScope::Cluster };
+        cluster.set_coordinator(&[(REDIS_TYPE, BUCKET), (DEFAULT_TYPE, BUCKET)], scope);
         let site = zones.iter().filter(|zone| **zone == zones[0]).count();
         let link = LinkConfig { latency_us: log_uniform(&mut rng, 2_000..40_000), ..LinkConfig::default() };
         for near in 0..site {
@@ -369,11 +381,14 @@ impl Cluster {
                 cluster.network.configure_links(near, far, link);
             }
         }
-        let site_stage = SiteStage::Closing { node: 0, from: cluster.now + 10_000 };
-        self.run_race(
-            cluster,
-            Race { disturbance: Disturbance::SiteRestart(site), site_stage, ..Race::new(rng) },
-        );
+        let mut race = Race::new(rng);
+        race.disturbance = Disturbance::SiteRestart(site);
+        race.site_stage = SiteStage::Closing { node: 0, from: cluster.now + 10_000 };
+        race.waits_for_restart = race.rng.random();
+        if race.waits_for_restart {
+            cluster.max_downtime_us = LONG_DOWNTIME_US;
+        }
+        self.run_race(cluster, race);
     }
 
     fn run_race(&mut self, mut cluster: Self, race: Race) {
@@ -444,8 +459,11 @@ impl Cluster {
         }
     }
 
-    /// Returns `node`, or the one that takes its clients during the disturbance. Returns `None` if their site is down.
+    /// Returns `node`, or the one that takes its clients during the disturbance. Returns `None` if they must wait.
     fn entry_node(&self, race: &Race, node: usize) -> Option<usize> {
+        if race.waits_for_restart && self.nodes[..self.members()].iter().any(|node| node.replica.is_none()) {
+            return None;
+        }
         let is_open = |node: &usize| match race.site_stage {
             SiteStage::Closing { node: closing, from } => *node != closing || self.now < from,
             SiteStage::Restarting { node: restarting, .. } => *node != restarting,
@@ -619,8 +637,9 @@ impl Cluster {
             Verdict::Undecided => {}
             Verdict::NotLinearizable { operation } => {
                 self.record_violation(RuntimeViolation::NotLinearizable(format!(
-                    "no order of the routed puts on {} explains {:?} in {history:?}",
+                    "no order of the routed puts on {} during {:?} explains {:?} in {history:?}",
                     race.key_of(kind),
+                    race.disturbance,
                     history[operation]
                 )));
             }
