@@ -19,7 +19,8 @@
 //! With `coordinator=zone`, a node runs the puts from another zone only if no owner there is a better choice. Its claim says
 //! whether that may be the case. Otherwise it does not apply to those puts, so a handover within a site does not wait for the
 //! claims of the other site. In return, a node starts them only after the owners in that zone have acknowledged the wider claim.
-//! A node never claims the puts of a zone that it does not reach, because it receives none.
+//! A node neither claims nor starts the puts of a zone in which it reaches no member, so the end of a network partition does not
+//! delay that zone. It can receive such puts, because a member that has restarted may see the link work first.
 //!
 //! # Degraded nodes
 //!
@@ -73,7 +74,7 @@ pub enum Path {
     Direct,
     /// Only through the given peer.
     Via(NodeId),
-    /// Not directly, and some witnesses have yet to report whether they do.
+    /// Not directly, and some witnesses have yet to connect or to report whether they do.
     Unknown,
     #[default]
     None,
@@ -91,7 +92,8 @@ pub struct Route {
     pub layout: LayoutId,
     /// Whether the claim includes the puts from this node's zone, if that zone has its own coordinators.
     pub covers_zone: bool,
-    /// Whether this node's claim has begun to cover the node's zone, and the node may not know that yet.
+    /// Whether the node may not know that this one would run the puts from its zone: this node reaches no member there, or the
+    /// node has yet to acknowledge a claim that covers the zone.
     pub ignores_claim: bool,
 }
 
@@ -218,6 +220,8 @@ pub struct Coordination {
     phase: Phase,
     links: BTreeMap<NodeId, Link>,
     witnesses: Vec<NodeId>,
+    /// Whether any peer has been able to relay. Before that, this node is connecting, and cannot tell which members have failed.
+    has_had_witness: bool,
     /// The view from which the links and witnesses were derived, or `None` if a peer's phase has changed since.
     view: Option<View>,
     /// Whether a message, the timer or a stop awaits [`Self::update_routes`].
@@ -240,6 +244,7 @@ impl Coordination {
             phase: Phase::Starting,
             links: BTreeMap::new(),
             witnesses: Vec::new(),
+            has_had_witness: false,
             view: None,
             has_input: false,
             sequence: 0,
@@ -348,6 +353,7 @@ impl Coordination {
         if self.view.replace(view) != Some(view) {
             self.update_links(cx.local_id(), layout, peers);
             self.witnesses = self.choose_witnesses(cx, layout);
+            self.has_had_witness |= self.links.values().any(Link::can_relay);
         }
         let indirect = |(&node, link): (&NodeId, &Link)| {
             if !link.is_alive {
@@ -436,7 +442,7 @@ impl Coordination {
 
     /// Returns the path to a node that this one does not reach directly, and its phase if a relay reports it.
     fn find_relay(&self, node: NodeId) -> (Path, Option<Phase>) {
-        let mut path = Path::None;
+        let mut path = if self.has_had_witness { Path::None } else { Path::Unknown };
         for &witness in self.witnesses.iter().filter(|_| !planted!(NoRelay)) {
             let link = &self.links[&witness];
             if !link.can_relay() {
@@ -495,6 +501,11 @@ impl Coordination {
         awaited: &BTreeSet<NodeId>,
     ) {
         let covered_zones = self.covered_zones(cx.local_id(), layout);
+        let reached = layout.members().iter().filter(|member| self.route(member.id).path != Path::None);
+        let reached_zones: BTreeSet<&str> = reached.map(|member| &*member.zone).collect();
+        let is_in = |zones: &BTreeSet<&str>, node: NodeId| {
+            layout.member(node).is_none_or(|member| zones.contains(&*member.zone))
+        };
         let unreachable: Vec<NodeId> =
             self.links.iter().filter(|(_, link)| !link.is_direct()).map(|(node, _)| *node).collect();
         let state_toward = |(node, link): (&NodeId, &Link)| {
@@ -505,8 +516,7 @@ impl Coordination {
                 (ours, Route { phase: theirs, .. }) if ours < theirs => Claim::Everything,
                 _ => Claim::Nothing,
             };
-            let covers_zone = link.route.path != Path::None
-                && layout.member(*node).is_none_or(|member| covered_zones.contains(&*member.zone));
+            let covers_zone = is_in(&covered_zones, *node) && is_in(&reached_zones, *node);
             let relay = |(member, sequence): (&NodeId, &u64)| {
                 let probed = self.links.get(member).filter(|probed| probed.is_direct())?;
                 probed.has_acked(cx, *sequence).then_some((*member, probed.route.phase))
@@ -546,8 +556,9 @@ impl Coordination {
                 link.covering_sequence = link.sequence;
             }
             let can_acknowledge = link.is_direct() && link.lossy.is_none();
-            link.route.ignores_claim =
+            let awaits_ack =
                 can_acknowledge && link.state.covers_zone && !link.has_acked(cx, link.covering_sequence);
+            link.route.ignores_claim = awaits_ack || !is_in(&reached_zones, *node);
             is_pending |= link.route.path == Path::Unknown || link.route.layout < self.layout;
             is_pending |= link.lossy.is_some() && link.route.claim != Claim::Nothing;
             if !link.is_connected {

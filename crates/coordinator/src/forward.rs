@@ -59,8 +59,8 @@ pub(crate) struct PendingForward {
     skipped: Vec<NodeId>,
     failed: Vec<(NodeId, ReplicaError)>,
     stage: Stage,
-    /// The number of times that the put has been sent.
-    attempts: u32,
+    /// Whether the put has been sent to any node.
+    was_sent: bool,
     /// The time within which the next owner must apply the put, in microseconds.
     window_us: u64,
     backoff_us: Backoff<u64>,
@@ -100,7 +100,7 @@ impl PendingForward {
             skipped,
             failed: Vec::new(),
             stage: Stage::Waiting(Instant(0)),
-            attempts: 0,
+            was_sent: false,
             window_us: START_WINDOW_US,
             backoff_us: BACKOFF_US,
             overload_backoff_us: 0,
@@ -145,13 +145,14 @@ impl Entry<PendingForward> {
         let start_by = cx.now.monotonic + window_us;
         let start_by_ms = peer_ms + window_us / 1_000;
         put.options.start_by_ms = Some(start_by_ms);
-        // An owner would treat a second attempt with the same ID as a duplicate, and repeat its rejection.
-        let PutId { origin, boot, request } = match self.attempts {
-            0 => self.put_id,
-            _ => PutId { origin: cx.local_id().0, boot: cx.boot, request: self.id().0 },
+        // An owner would treat a second attempt with the same ID as a duplicate, and repeat its rejection. It also takes the
+        // put's zone from the origin, which must therefore be this node and not its client.
+        let PutId { origin, boot, request } = match self.relay_to {
+            Some(_) => self.put_id,
+            None => PutId { origin: cx.local_id().0, boot: cx.boot, request: self.id().0 },
         };
-        cx.stats.puts_forwarded += u64::from(self.attempts == 0);
-        self.attempts += 1;
+        cx.stats.puts_forwarded += u64::from(!self.was_sent);
+        self.was_sent = true;
         self.stage =
             Stage::Sent(Attempt { owner, next_hop, start_by, start_by_ms, gives_up_at: self.deadline() });
         let header = request_header(cluster, self.hashed_key.partition);

@@ -200,7 +200,7 @@ messages! {
     /// A request that forwards a put to an owner of the key, which then coordinates it.
     pub struct Forward {
         pub header: RequestHeader,
-        /// The ID of the node or client where the put originated.
+        /// The ID of the node that received the put from the client. The put belongs to that node's zone.
         ///
         /// Together with `boot` and `request`, it identifies the put. A duplicate request receives the reply
         /// to the original.

@@ -106,6 +106,7 @@ fn background_writes_are_capped_at_half_of_staging_limit() {
 #[test]
 fn deletes_are_accepted_while_disk_is_nearly_full() {
     let mut harness = harness(3);
+    harness.connect();
     harness.step(Input::DiskPressure(DiskPressure::Low));
     harness.put(1, client_delete(key()));
     assert_eq!(harness.take_writes().len(), 2);

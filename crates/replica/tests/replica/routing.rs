@@ -368,6 +368,26 @@ fn starting_owner_gets_keys_back_after_running_puts_end() {
     assert_eq!(owner.claim_toward(B), Claim::Share);
 }
 
+/// A put that skipped an owner would run at the next one, which would ignore the skipped owner's claim.
+#[test]
+fn starting_node_holds_put_until_connected() {
+    for connects in [true, false] {
+        let harness = start_harness(3, gramme_step::StoredState::default(), LIMITS);
+        let mut owner = Owner { harness, key: crdt_key() };
+        owner.start_increment();
+        owner.assert_waiting();
+        if connects {
+            owner.connect();
+            owner.verify_startup();
+            assert_eq!(owner.take_later_destination().0, LOCAL_ID);
+        } else {
+            owner.wait(2 * SECOND);
+            owner.wait(MAX_BACKOFF_US);
+            assert_eq!(owner.take_forwards().len(), 1, "the peers now count as failed");
+        }
+    }
+}
+
 #[test]
 fn node_serves_only_once_connected_to_all_that_peers_reach() {
     for is_link_broken in [false, true] {
@@ -575,7 +595,35 @@ fn claim_covers_other_site_only_while_no_owner_there_is_preferred() {
         state.phase = Phase::Starting;
         state.unreachable = vec![D];
     });
-    assert_eq!([C, D].map(|peer| covers_zone(&owner, peer)), [true, false]);
+    assert_eq!([C, D].map(|peer| covers_zone(&owner, peer)), [true, true], "D may be restarting");
+    owner.step(Input::PeerSuspect(C));
+    owner.receive(B, |state| state.unreachable = vec![C, D]);
+    owner.wait(SECOND);
+    assert_eq!([C, D].map(|peer| covers_zone(&owner, peer)), [false, false]);
+}
+
+/// C has restarted, and ignores this node's claim, which does not cover a zone that this node does not reach.
+#[test]
+fn put_of_unreachable_site_is_rejected() {
+    let mut owner = ranked([C, LOCAL_ID, B]);
+    owner.set_coordinator(&crdt_key(), CoordinatorScope::Zone);
+    owner.step(Input::PeerSuspect(C));
+    owner.receive(B, |state| state.unreachable = vec![C]);
+    owner.receive_forward(C, LOCAL_ID);
+    assert_eq!(owner.take_forward_error(), Some(not_coordinator(LOCAL_ID)));
+}
+
+/// The recipient would otherwise take the put for one from its own zone, and ignore the owners in this node's zone.
+#[test]
+fn forwarded_put_of_native_client_names_entry_node() {
+    let mut owner = ranked([C, LOCAL_ID, B]);
+    let put = ClientPut { key: owner.key.clone(), put_id: Some((1_000, 1)), ..commands(vec![INCREMENT]) };
+    owner.put(1, put);
+    let origin = owner.sent.iter().find_map(|(.., message)| match message {
+        PeerMessage::Forward(forward) => Some(forward.origin),
+        _ => None,
+    });
+    assert_eq!(origin, Some(LOCAL_ID.0));
 }
 
 /// C may have begun to serve, and ignores this node's claim until it learns that the claim covers its zone.
