@@ -162,6 +162,12 @@ impl Link {
         self.is_alive && self.peer_state().is_none_or(|state| state.phase != Phase::Stopping)
     }
 
+    /// Returns `true` if the peer is alive, and has connected to the members that are.
+    fn is_established(&self) -> bool {
+        let phase = self.peer_state().map(|state| state.phase);
+        self.is_alive && matches!(phase, Some(Phase::Serving | Phase::Degraded))
+    }
+
     /// Returns the message that is due to the connected peer, if any.
     fn poll_message(&mut self, cx: &StepContext) -> Option<peer::Coordination> {
         let now = cx.now.monotonic;
@@ -220,7 +226,8 @@ pub struct Coordination {
     phase: Phase,
     links: BTreeMap<NodeId, Link>,
     witnesses: Vec<NodeId>,
-    /// Whether any peer has been able to relay. Before that, this node is connecting, and cannot tell which members have failed.
+    /// Whether this node has reached an [established](Link::is_established) peer. Before that, it cannot tell a member that has
+    /// failed from one that has yet to connect.
     has_had_witness: bool,
     /// The view from which the links and witnesses were derived, or `None` if a peer's phase has changed since.
     view: Option<View>,
@@ -353,7 +360,13 @@ impl Coordination {
         if self.view.replace(view) != Some(view) {
             self.update_links(cx.local_id(), layout, peers);
             self.witnesses = self.choose_witnesses(cx, layout);
-            self.has_had_witness |= self.links.values().any(Link::can_relay);
+            if !self.has_had_witness && self.links.values().any(Link::is_established) {
+                self.has_had_witness = true;
+                // However late the peer has connected, it needs time to report.
+                for link in self.links.values_mut() {
+                    link.unknown_since = None;
+                }
+            }
         }
         let indirect = |(&node, link): (&NodeId, &Link)| {
             if !link.is_alive {

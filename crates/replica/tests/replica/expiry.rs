@@ -537,6 +537,9 @@ fn owners_with_skewed_clocks_drop_same_losers() {
 #[test]
 fn fallback_does_not_coordinate_touch() {
     let (mut harness, key, _) = without_owners();
+    // Until then, the node waits for the owners to connect.
+    harness.now += 2 * SECOND;
+    harness.step(Input::Timer);
     let expiry = gramme_object::Expiry::Never;
     let touch = ClientPut { change: gramme_object::WriteOp::Touch, expiry, ..ClientPut::new(key, None) };
     harness.sent.clear();

@@ -389,6 +389,32 @@ fn starting_node_holds_put_until_connected() {
 }
 
 #[test]
+fn starting_node_does_not_rely_on_peer_that_is_starting_or_stopping() {
+    for phase in [Phase::Starting, Phase::Stopping] {
+        let harness = start_harness(3, gramme_step::StoredState::default(), LIMITS);
+        let mut owner = Owner { harness, key: crdt_key() };
+        let state = CoordinationState { phase, unreachable: vec![C], ..CoordinationState::default() };
+        owner.peer_states.insert(B, state);
+        owner.step(Input::PeerUp(B));
+        owner.start_increment();
+        owner.assert_waiting();
+    }
+}
+
+#[test]
+fn starting_node_waits_for_report_of_witness_that_connects_late() {
+    let harness = start_harness(3, gramme_step::StoredState::default(), LIMITS);
+    let mut owner = Owner { harness, key: ranked([C, B, LOCAL_ID]).key };
+    owner.wait(3 * SECOND);
+    owner.peer_states.insert(B, CoordinationState::default());
+    owner.step(Input::PeerUp(B));
+    owner.start_increment();
+    owner.assert_waiting();
+    owner.receive(B, |state| state.unreachable = vec![C]);
+    assert_eq!(owner.take_later_destination().0, B);
+}
+
+#[test]
 fn node_serves_only_once_connected_to_all_that_peers_reach() {
     for is_link_broken in [false, true] {
         let mut harness = start_harness(3, gramme_step::StoredState::default(), LIMITS);
@@ -731,6 +757,7 @@ fn start_of_large_cluster_takes_few_messages_per_peer() {
 #[test]
 fn eight_witnesses_from_all_zones_decide_that_member_has_failed() {
     let mut harness = in_large_cluster();
+    harness.peer_states.insert(C, CoordinationState { unreachable: vec![B], ..CoordinationState::default() });
     for node in 3..=40 {
         harness.step(Input::PeerUp(NodeId(node)));
     }
