@@ -145,6 +145,12 @@ impl<'a> Connections<'a> {
         Self { deployment, nodes, sentinels, redis: None, redis_count: 0, http: None, http_node }
     }
 
+    /// Connects to the node with the given index in the deployment, whichever is the master.
+    pub(super) fn connect_to(&mut self, node: usize) -> anyhow::Result<()> {
+        self.redis = Some(RawClient::connect(&self.nodes[node].redis)?);
+        Ok(())
+    }
+
     /// Closes the connections and returns `true` if the deployment has changed. Call this between operations.
     pub(super) fn follow_deployment(&mut self) -> bool {
         let has_changed = !Arc::ptr_eq(&self.deployment.nodes(), &self.nodes);

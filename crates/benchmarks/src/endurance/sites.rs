@@ -291,12 +291,15 @@ impl Sites<'_, '_> {
         Ok(())
     }
 
-    /// Checks that a subscriber at the site `to` receives a message from the site `from`.
+    /// Checks that a subscriber at the site `to` receives a message from another node, at the site `from`.
     fn check_message(&self, from: usize, to: usize) -> anyhow::Result<()> {
         let channel = format!("check:{from}:{to}");
         let subscriber = &mut self.connections()[to];
+        subscriber.connect_to(0)?;
         subscriber.redis(&["SUBSCRIBE", &channel])?;
-        self.connections()[from].redis(&["PUBLISH", &channel, "hello"])?;
+        let publisher = &mut self.connections()[from];
+        publisher.connect_to(1)?;
+        publisher.redis(&["PUBLISH", &channel, "hello"])?;
         subscriber
             .with_redis(receive)
             .with_context(|| format!("site {to} has no message from site {from}"))?;
