@@ -176,7 +176,12 @@ impl LayoutConsensus {
                 }
                 Effect::Decided(value) => {
                     self.pending_effects.clear();
-                    if let Some(delta) = decided_delta(local.cluster.map.layout(), value) {
+                    // The other members may miss the decision, and then need this node to learn it. A node therefore exits
+                    // only when one of them sends it the layout that removes it.
+                    let local_id = local.cx.local_id();
+                    if let Some(delta) = decided_delta(local.cluster.map.layout(), value)
+                        && delta.roster.as_ref().is_none_or(|roster| !roster.removed.contains(&local_id))
+                    {
                         local.cx.notify_global(ShardEvent::Decided(delta));
                     }
                 }

@@ -4,7 +4,9 @@ use gramme_api::{
     BucketDurability, ClientGet, ClientPut, ClientRequest, Namespace, PropertiesChange, PropertiesPatch,
     Response,
 };
+use gramme_base::Codec;
 use gramme_object::{Key, Object};
+use gramme_paxos::{Ballot, Message};
 use gramme_quorum::{GetOptions, Quorum};
 use gramme_ring::change::{LayoutDelta, PartitionChange, Roster};
 use gramme_ring::{Member, NodeId, PartitionId};
@@ -19,6 +21,7 @@ use gramme_wire::peer::{
 
 use crate::harness::*;
 use crate::peers::{SECOND, put_row, same_roots_reply, seen_up_to, value};
+use crate::upgrade::receive_paxos;
 
 /// A fallback does not lose its first write if the partition's first owner changes between two concurrent
 /// puts of a key.
@@ -622,6 +625,34 @@ fn departing_node_delays_its_removal_for_requests_up_to_handover_timeout() {
     assert_eq!(has_pending_handoff(&mut harness), Some(true), "a request is in progress");
     harness.now += 8 * SECOND;
     assert_eq!((has_pending_handoff(&mut harness), harness.replica.requests_in_flight()), (Some(false), 1));
+}
+
+/// The other members may have missed the decision, and need this node's vote or reply to learn it.
+#[test]
+fn leaving_node_exits_only_once_another_member_has_removed_it() {
+    let members = Vec::from_iter((1..=4).map(|id| Member::new(NodeId(id))));
+    let layout = gramme_ring::Layout::new(1, 3, 3, members, &[1, 2, 3].repeat(8)).expect("a valid layout");
+    let mut harness = start_with_layout(layout.clone(), StoredState::default());
+    harness.verify_startup();
+    let roster = Some(Roster { leaving: vec![LOCAL_ID], ..layout.roster().clone() });
+    let leaving = layout.apply(&LayoutDelta { roster, ..layout.empty_delta() }).expect("a valid delta");
+    harness.receive_layout(B, leaving.clone());
+    let roster = Some(leaving.roster().without(&[LOCAL_ID].into()));
+    let removal = LayoutDelta { roster, ..leaving.empty_delta() };
+    let decided = Message::Decided(removal.to_bytes());
+    receive_paxos(&mut harness, decided.clone());
+    assert_eq!(receive_paxos(&mut harness, Message::Prepare(Ballot { round: 1, node: B })), [decided]);
+
+    let layout = leaving.apply(&removal).expect("a valid delta");
+    let message = PeerMessage::NewLayout(Box::new(NewLayout { layout }));
+    let now = Now { monotonic: Instant(harness.now), wall_clock_us: WALL_CLOCK_US };
+    let mut effects = Vec::new();
+    harness.replica.lock_shard(0).step(
+        now,
+        Input::Message { from: B, id: RequestId(0), message },
+        &mut effects,
+    );
+    assert!(matches!(effects[..], [Effect::Removed { is_force_removed: false }]), "{effects:?}");
 }
 
 /// Completes a transfer of `partition` to the other three nodes.

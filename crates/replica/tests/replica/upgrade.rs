@@ -79,7 +79,7 @@ fn take_paxos_messages(harness: &mut Harness) -> Vec<Message> {
 }
 
 /// Delivers a Paxos message from B, and returns the messages that B is sent in response.
-fn receive_paxos(harness: &mut Harness, message: Message) -> Vec<Message> {
+pub(crate) fn receive_paxos(harness: &mut Harness, message: Message) -> Vec<Message> {
     let message =
         PeerMessage::Paxos(PaxosMessage { layout_id: harness.replica.layout().id().next(), message });
     harness.step(Input::Message { from: B, id: RequestId(0), message });
