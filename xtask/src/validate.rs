@@ -165,7 +165,7 @@ fn check_metrics(work: &Path) -> anyhow::Result<()> {
 }
 
 fn check_scripts(_: &Path) -> anyhow::Result<()> {
-    let scripts = output("git", &["ls-files", ".ci", ".github/scripts"])?;
+    let scripts = output("git", &["ls-files", ".ci", ".github/scripts", ":!*.toml"])?;
     let options = ["--external-sources", "--source-path=SCRIPTDIR"];
     check(&SHELLCHECK, &options.into_iter().chain(scripts.lines()).collect::<Vec<_>>())
 }
