@@ -178,7 +178,11 @@ impl ClusterState {
 
     /// Sends the current layout to a node that has an older one, unless it was sent recently.
     pub fn send_layout(&mut self, cx: &mut StepContext, to: NodeId) {
-        self.layouts.send_if_due(cx, &self.map, to);
+        // A removed node exits for good. If this node lost the layout in a crash, it would need that node's vote again.
+        let layout = self.map.layout();
+        if !layout.is_removed(to) || self.layouts.fenced() == layout.id() {
+            self.layouts.send_if_due(cx, &self.map, to);
+        }
     }
 
     /// Handles a peer's request for a layout newer than `known`.

@@ -113,6 +113,23 @@ fn removed_node_receives_only_layout() {
     assert!(harness.sent.len() == 1 && harness.sent.iter().all(is_layout_message), "{:?}", harness.sent);
 }
 
+/// A removed node exits for good, but this node would need its vote again if it lost the layout in a crash.
+#[test]
+fn removed_node_receives_layout_only_once_durable() {
+    let mut harness = harness(5);
+    harness.wait_until_only_b_is_up();
+    harness.heartbeat_from_b(default_heartbeat());
+    let layout = harness.replica.layout().force_recover(&LOST.into()).expect("two members remain");
+    harness.receive_layout(B, layout);
+    for is_durable in [false, true] {
+        harness.sent.clear();
+        harness.step(Input::PeerUp(LOST[0]));
+        let is_sent = harness.sent.iter().any(|(.., message)| matches!(message, PeerMessage::NewLayout(_)));
+        assert_eq!(is_sent, is_durable);
+        harness.commit_all();
+    }
+}
+
 /// Members that lost their Paxos state count as lost for unsafe recovery.
 ///
 /// Two of three disks were replaced in a healthy cluster. Those two members may have decided a layout that
