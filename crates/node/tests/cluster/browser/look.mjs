@@ -41,10 +41,12 @@ try {
   for (const step of steps) {
     const [, label, text] = step.match(/^([\w ]+)=(.*)$/) ?? [];
     const named = { name: step, exact: true };
+    // The link to a Redis database also says whether it has keys, if the node finds out in time.
+    const link = page.getByRole("link", named).or(page.getByRole("link", { ...named, name: `${step} has keys` }));
     const [action, argument] = step.split(":");
     if (Object.hasOwn(ACTIONS, action)) await ACTIONS[action](page, argument);
     else if (label) await page.getByRole("textbox", { name: label }).fill(text);
-    else await page.getByRole("button", named).or(page.getByRole("link", named)).last().click();
+    else await page.getByRole("button", named).or(link).last().click();
   }
   // Most pages refresh automatically.
   await page.getByText(expected).first().waitFor({ timeout: 60000 });
