@@ -502,6 +502,23 @@ impl Coordination {
         passed_over.into_keys().chain(layout.member(local_id).map(|member| &*member.zone)).collect()
     }
 
+    /// Returns the zones in which this node may reach a peer.
+    fn reached_zones<'a>(&self, layout: &'a Layout) -> BTreeSet<&'a str> {
+        let reached = layout.members().iter().filter(|member| self.route(member.id).path != Path::None);
+        reached.map(|member| &*member.zone).collect()
+    }
+
+    /// Returns the claim that this node needs for new puts, toward the peer with the given route.
+    fn claim_toward(&self, route: Route) -> Claim {
+        match (self.phase, route) {
+            (Phase::Stopping, _) => Claim::Nothing,
+            (_, Route { path: Path::None, .. }) => Claim::Everything,
+            (ours, Route { phase: theirs, .. }) if ours == theirs => Claim::Share,
+            (ours, Route { phase: theirs, .. }) if ours < theirs => Claim::Everything,
+            _ => Claim::Nothing,
+        }
+    }
+
     /// Sends each peer this node's state, if it has changed or has not been acknowledged.
     ///
     /// `is_drained` says whether the puts have ended that this node started under earlier routes and no longer
@@ -514,21 +531,14 @@ impl Coordination {
         awaited: &BTreeSet<NodeId>,
     ) {
         let covered_zones = self.covered_zones(cx.local_id(), layout);
-        let reached = layout.members().iter().filter(|member| self.route(member.id).path != Path::None);
-        let reached_zones: BTreeSet<&str> = reached.map(|member| &*member.zone).collect();
+        let reached_zones = self.reached_zones(layout);
         let is_in = |zones: &BTreeSet<&str>, node: NodeId| {
             layout.member(node).is_none_or(|member| zones.contains(&*member.zone))
         };
         let unreachable: Vec<NodeId> =
             self.links.iter().filter(|(_, link)| !link.is_direct()).map(|(node, _)| *node).collect();
         let state_toward = |(node, link): (&NodeId, &Link)| {
-            let claim = match (self.phase, link.route) {
-                (Phase::Stopping, _) => Claim::Nothing,
-                (_, Route { path: Path::None, .. }) => Claim::Everything,
-                (ours, Route { phase: theirs, .. }) if ours == theirs => Claim::Share,
-                (ours, Route { phase: theirs, .. }) if ours < theirs => Claim::Everything,
-                _ => Claim::Nothing,
-            };
+            let claim = self.claim_toward(link.route);
             let covers_zone = is_in(&covered_zones, *node) && is_in(&reached_zones, *node);
             let relay = |(member, sequence): (&NodeId, &u64)| {
                 let probed = self.links.get(member).filter(|probed| probed.is_direct())?;
