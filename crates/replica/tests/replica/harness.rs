@@ -54,6 +54,8 @@ pub(crate) struct Harness {
     pub(crate) layered: std::collections::BTreeMap<HashedKey, StoredObject>,
     /// The rows of secondary indexes.
     pub(crate) index_rows: std::collections::BTreeSet<IndexRow>,
+    /// Whether the test removes rows of an index, or damages them.
+    pub(crate) may_damage_index: bool,
     /// The results of scans and index reads that have not been delivered, while the test holds them back.
     pub(crate) held_reads: Option<Vec<Input>>,
     /// The durable state other than objects and hints.
@@ -250,6 +252,7 @@ pub(crate) fn start_with_config(config: Config, recovered: StoredState) -> Harne
         hints: std::collections::BTreeMap::new(),
         layered: std::collections::BTreeMap::new(),
         index_rows: std::collections::BTreeSet::new(),
+        may_damage_index: false,
         held_reads: None,
         base: recovered.position,
         disk: recovered.clone(),
@@ -395,9 +398,10 @@ impl Harness {
                 // Gossip has its own tests, and the simulator covers probes.
                 Effect::Send { message: PeerMessage::Gossip(_) | PeerMessage::Probe(_), .. }
                 | Effect::Addresses { .. }
-                | Effect::IndexDamaged(_)
                 | Effect::StrictKeys(_)
                 | Effect::Users(_) => {}
+                // The node would build the index again, which hides the fault that has damaged it.
+                Effect::IndexDamaged(index) => assert!(self.may_damage_index, "{index:?} lacks rows"),
                 Effect::Send { to, message: PeerMessage::Coordination(message), .. } => {
                     self.announced.insert(to, *message);
                     informed.push(to);

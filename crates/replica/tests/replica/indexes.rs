@@ -333,6 +333,7 @@ fn check_replaces_build_that_lacks_row() {
     harness.store(key(), document(1, "x"));
     harness.drive(130 * SECOND, |_, _, _| None);
     assert_eq!(harness.replica.stats().index_builds, 1, "an intact build stays");
+    harness.may_damage_index = true;
     harness.index_rows.clear();
     harness.drive(70 * SECOND, |_, _, _| None);
     assert_eq!((harness.replica.stats().index_builds, harness.scan_index()), (2, Ok(1)));
