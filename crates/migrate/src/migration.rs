@@ -168,8 +168,11 @@ impl<'a> Migration<'a> {
             ServerChecks::Skip => return self.copy(&selected, out),
         };
         let servers = [(source, &of_source, source_role), (destination, &of_destination, Role::Destination)];
-        let doubts: Vec<String> =
+        let mut doubts: Vec<String> =
             servers.into_iter().filter_map(|(server, before, role)| server.doubt(before, role)).collect();
+        if doubts.is_empty() {
+            doubts.extend(source.wait_for_replication(&of_source));
+        }
         ensure!(doubts.is_empty(), "the copy could be incomplete: {}. {DOUBT_ADVICE}", doubts.join(". "));
         let mut summary = self.copy(&selected, out)?;
         // A dry run usually reads a server that is in use.

@@ -20,6 +20,9 @@ use crate::state::{Role, State};
 const CLOCK_TOLERANCE_MS: i64 = 100;
 /// The key that is read to test whether a server has a command.
 const PROBE_KEY: &str = "gramme:probe";
+/// The time for which a migration waits until the members of a cluster have each other's writes.
+const MAX_REPLICATION_WAIT: Duration = Duration::from_secs(5);
+const REPLICATION_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The location and credentials of a Redis server or a Gramme cluster.
 #[derive(Clone, Default)]
@@ -208,6 +211,31 @@ impl Server {
             return Err(exit_error(UNREACHABLE, format!("cannot read the state of {}", errors.join("; "))));
         }
         Ok(Observation(states))
+    }
+
+    /// Waits until all members of a cluster have the writes that the observed nodes accepted before this call. Returns a
+    /// doubt if that takes too long.
+    ///
+    /// A copy reads with the quorums of each database, which need not overlap those of the writes.
+    pub(crate) fn wait_for_replication(&self, observation: &Observation) -> Option<String> {
+        let started_at = Instant::now();
+        let is_replicated = |client: &Connector| {
+            let elapsed = started_at.elapsed();
+            let info = client.open().ok()?.query(cmd("INFO").arg("lag")).ok()?;
+            Some(Duration::from_millis(State::new(info).number("replication_lag_ms")?) <= elapsed)
+        };
+        for (client, state) in self.clients.iter().zip(&observation.0) {
+            while state.as_ref().is_some_and(State::is_gramme) && is_replicated(client) != Some(true) {
+                if started_at.elapsed() >= MAX_REPLICATION_WAIT {
+                    return Some(format!(
+                        "{}: other members may lack some of its writes; wait with `gramme status --wait`",
+                        client.name()
+                    ));
+                }
+                std::thread::sleep(REPLICATION_POLL_INTERVAL);
+            }
+        }
+        None
     }
 
     /// Returns the first reason that the server was unfit for `role` when it was observed, if there is one.

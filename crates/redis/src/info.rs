@@ -6,13 +6,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use gramme_api::{ClientRequest, Response};
 use gramme_resp::{Pattern, Reply};
 use gramme_runtime::metrics::{self, Interface, Rejection};
 use gramme_runtime::slow_log::SlowLog;
 
 use crate::command_stats::{CommandCounts, CommandStats};
 use crate::error::{Outcome, error, syntax};
-use crate::keyspace::DatabaseSize;
+use crate::keyspace::{self, DatabaseSize};
 use crate::plan::{BarrierCommand, Plan};
 use crate::server::Server;
 use crate::session::{Args, DATABASES, Session};
@@ -21,12 +22,14 @@ use crate::table::CommandSpec;
 /// The Redis version that the server reports and whose replies it imitates.
 pub(crate) const VERSION: &str = "7.2.0";
 
-/// The reply to `INFO`, except for the key counts, which may have to be estimated first.
+/// The reply to `INFO`, except for the key counts and the replication lag, which may have to be determined first.
 pub(crate) struct InfoReport {
     /// The name of each requested section with its space-separated fields.
     sections: Vec<(&'static str, String)>,
     /// The databases that the client may read, or `None` if the `keyspace` section was not requested.
     databases: Option<Vec<usize>>,
+    /// Whether the `lag` section was requested.
+    has_lag: bool,
 }
 
 impl InfoReport {
@@ -35,6 +38,18 @@ impl InfoReport {
         const DATABASE_BYTES: usize = 64;
         let fields: usize = self.sections.iter().map(|(_, fields)| fields.len()).sum();
         fields + DATABASE_BYTES * self.databases.as_ref().map_or(0, Vec::len)
+    }
+
+    /// Determines the remaining values, and returns the reply.
+    pub(crate) async fn complete(mut self, server: &Arc<Server>) -> Reply {
+        if self.databases.is_some() {
+            keyspace::refresh(server).await;
+        }
+        if self.has_lag {
+            let lag_ms = replication_lag_us(server).await.map_or(-1, |us| us.div_ceil(1_000).cast_signed());
+            self.sections.push(("Lag", format!("replication_lag_ms:{lag_ms}")));
+        }
+        self.finish(server)
     }
 
     /// Adds the latest key counts, and returns the reply.
@@ -65,11 +80,21 @@ pub(crate) fn info(args: &mut Args<'_>) -> Outcome<Plan> {
     let report = InfoReport {
         sections: sections(session).into_iter().filter(|(name, _)| is_wanted(name)).collect(),
         databases: is_wanted("Keyspace").then(|| readable.collect()),
+        // This section waits for the replica, so the monitoring tools that request all sections do not get it.
+        has_lag: is_named("lag"),
     };
-    Ok(match report.databases {
-        Some(_) => BarrierCommand::Info(report).into(),
-        None => report.finish(&session.server).into(),
-    })
+    if report.databases.is_some() || report.has_lag {
+        return Ok(BarrierCommand::Info(report).into());
+    }
+    Ok(report.finish(&session.server).into())
+}
+
+/// Returns the largest replication lag of any member behind this node, or `None` if one is unknown.
+async fn replication_lag_us(server: &Server) -> Option<u64> {
+    let Response::Status(status) = server.handle.request(ClientRequest::Status).await? else {
+        return None;
+    };
+    status.nodes.iter().try_fold(0, |largest, node| Some(node.replication_lag_us?.max(largest)))
 }
 
 fn join(fields: impl Iterator<Item = String>) -> String {

@@ -25,11 +25,10 @@ use tokio::io::AsyncReadExt;
 
 use crate::error::{Outcome, abandoned, error, from_request_error};
 use crate::executor::Executor;
-use crate::plan::{Action, BarrierCommand, Plan, Query, ScanOptions, Step};
+use crate::plan::{self, Action, BarrierCommand, Plan, Query, ScanOptions, Step};
 use crate::pubsub::PubSubCommand;
 use crate::server::Server;
 use crate::session::DATABASES;
-use crate::{keyspace, plan};
 
 /// The number of low hash bits that a `SCAN` cursor omits.
 const CURSOR_SHIFT: u32 = u64::BITS - f64::MANTISSA_DIGITS;
@@ -202,10 +201,7 @@ impl Executor<'_> {
                 Ok(count.into())
             }
             BarrierCommand::Flush(buckets) => self.flush(buckets).await.map(|()| Reply::OK),
-            BarrierCommand::Info(report) => {
-                keyspace::refresh(self.server).await;
-                Ok(report.finish(self.server))
-            }
+            BarrierCommand::Info(report) => Ok(report.complete(self.server).await),
             BarrierCommand::Script(command) => self.run_script_command(command).await,
             BarrierCommand::Watch(watched) => self.watch(&watched).await,
             BarrierCommand::Exec(block) => self.exec(block).await,

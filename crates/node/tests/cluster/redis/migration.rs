@@ -9,8 +9,10 @@ use std::process::{Command, Stdio};
 use std::time::Instant;
 
 use anyhow::{Context, ensure};
+use gramme_admin::status::NodeState;
 use gramme_testkit::ports::free_port;
 use gramme_testkit::processes::rss_bytes;
+use gramme_testkit::proxy::PathFaults;
 use gramme_testkit::redis::{RawClient, set_strict_keys};
 use gramme_testkit::{Endpoint, TestCluster, supervise, wait_for};
 use redis::{Value, cmd};
@@ -240,6 +242,50 @@ fn export_detects_writes_through_other_interfaces_and_nodes() -> anyhow::Result<
     })?;
     ensure!(export(&url, &[], 4)?.contains("received writes"));
     Ok(())
+}
+
+/// `SCAN` repairs only the keys on which a majority disagrees, and the export then reads them through all nodes.
+#[test]
+fn export_fails_until_members_have_caught_up() -> anyhow::Result<()> {
+    supervise!();
+    const KEYS: usize = 2_500;
+    let cluster = TestCluster::builder(3).plaintext().proxy().start()?;
+    let destination = TestCluster::builder(1).plaintext().start()?;
+    cluster.run(&["props", "--type", "redis", "r=1"])?;
+    cluster.run(&["transfers", "--limit", "1"])?;
+    cluster.run(&["status", "--wait"])?;
+
+    cluster.separate(&[2], PathFaults { is_blocked: true, ..PathFaults::default() });
+    cluster.wait_until_peer_down(0)?;
+    let mut writes = redis::pipe();
+    for key in 0..KEYS {
+        writes.cmd("SET").arg(key).arg("value");
+    }
+    writes.exec(&mut cluster.redis(0).redis_connection(0)?)?;
+    // Writes that are still in flight would arrive by themselves.
+    wait_for("the node records missed keys", || {
+        cluster.http(0).stat("catch_up_memory_bytes").ok() > Some(0)
+    })?;
+    cluster.proxy().heal();
+    for http in (0..3).map(|at| cluster.http(at)) {
+        http.wait_for_status("the nodes reach each other", |status| {
+            status.nodes.iter().all(|node| node.state == NodeState::Alive)
+        })?;
+        wait_for("`INFO` shows that", || http.stat("members_down").ok() == Some(0))?;
+    }
+
+    // At this rate limit, catching up takes 20 seconds. A slow machine may start the export only afterward.
+    let url = format!("redis://{}", destination.redis(0));
+    let export = || command(&cluster, &["export", "--to", &url]);
+    let first = export().output()?;
+    if !first.status.success() {
+        let printed = String::from_utf8_lossy(&first.stderr);
+        ensure!(first.status.code() == Some(4) && printed.contains("`gramme status --wait`"), "{printed}");
+        cluster.run(&["transfers", "--limit", "default"])?;
+        cluster.run(&["status", "--wait"])?;
+        expect_exit(&mut export(), 0)?;
+    }
+    RawClient::connect(destination.redis(0))?.expect("DBSIZE", &format!(":{KEYS}|"))
 }
 
 /// Starts a server without keys, and returns its URL. Its first `INFO all` has the fields `before`, and later ones `after`.
