@@ -10,6 +10,8 @@ use std::path::Path;
 
 use anyhow::{Context, ensure};
 use gramme_testkit::ports::free_port;
+use gramme_testkit::proxy::PathFaults;
+use gramme_testkit::redis::RawClient;
 use gramme_testkit::supervisor::log_directory;
 use gramme_testkit::{TestCluster, supervise};
 use xtask::run::{require_packages, root, succeeds, text};
@@ -58,6 +60,40 @@ fn isolated_site_takes_defaults_and_answers_index_queries() -> anyhow::Result<()
     http.wait_until_peers_down(2)?;
     http.get("/types/lww/buckets/orders/indexes/by-status/keys?eq=open")?.assert_status(200)?;
     http.get("/types/lww/buckets/orders/keys?keys=true")?.assert_status(503).map(drop)
+}
+
+#[test]
+fn isolated_site_of_three_nodes_serves_keys_without_one_node() -> anyhow::Result<()> {
+    supervise!();
+    const KEYS: usize = 20;
+    let layout = r#"
+        replicas = 4
+        defaults = { r = 2, w = 2, coordinator = "zone" }
+        [members]
+        n1 = { zone = "north" }
+        n2 = { zone = "north" }
+        n3 = { zone = "north" }
+        n4 = { zone = "south" }
+        n5 = { zone = "south" }
+        n6 = { zone = "south" }
+    "#;
+    let mut cluster = TestCluster::builder(6).layout(layout.to_owned()).proxy().start()?;
+    cluster.run(&["status", "--wait"])?;
+    let mut clients = [RawClient::connect(cluster.redis(0))?, RawClient::connect(cluster.redis(1))?];
+    for key in 0..KEYS {
+        clients[0].expect(&format!("INCR count:{key}"), ":1|")?;
+    }
+
+    cluster.separate(&[3, 4, 5], PathFaults { is_blocked: true, ..PathFaults::default() });
+    cluster.kill(2)?;
+    for at in 0..2 {
+        cluster.http(at).wait_until_peers_down(4)?;
+    }
+    for key in 0..KEYS {
+        clients[0].expect(&format!("INCR count:{key}\nSET name:{key} a"), ":2|+OK|")?;
+        clients[1].expect(&format!("INCR count:{key}\nEXISTS name:{key}"), ":3|:1|")?;
+    }
+    cluster.http(0).get("/readyz")?.assert_status(503).map(drop)
 }
 
 fn run_guide(guide: &str, names: &[&'static str]) -> anyhow::Result<()> {
