@@ -51,17 +51,18 @@ type Operation = fn(&mut Client<'_>) -> Result<(), Failure>;
 
 const LOCK: &str = "lock";
 /// The operations with their names, and their shares of the load in percent.
-const MIX: [(&str, Operation, u32); 14] = [
-    ("session", |client| client.use_session(), 25),
+const MIX: [(&str, Operation, u32); 15] = [
+    ("session", |client| client.use_session(), 24),
+    ("logout", |client| client.log_out(), 1),
     ("profile read", |client| client.read(Table::Profiles, client.pick(Table::Profiles)).map(drop), 15),
-    ("profile write", |client| client.write(Table::Profiles, client.pick(Table::Profiles)), 8),
+    ("profile write", |client| client.write_and_read(Table::Profiles, client.pick(Table::Profiles)), 8),
     ("counter", |client| client.increment(), 12),
     ("rate limit", |client| client.limit_rate(), 10),
     (LOCK, |client| client.use_lock(), 6),
     ("hash", |client| client.update(Table::Hash), 2),
     ("sorted set", |client| client.update(Table::SortedSet), 2),
     ("order read", |client| client.read(Table::Orders, client.pick(Table::Orders)).map(drop), 3),
-    ("order write", |client| client.write(Table::Orders, client.pick(Table::Orders)), 4),
+    ("order write", |client| client.write_and_read(Table::Orders, client.pick(Table::Orders)), 4),
     ("index query", |client| client.query_orders(), 2),
     ("chat write", |client| client.append_message(), 3),
     ("range query", |client| client.read_messages(random_bool(0.5), 20), 3),
@@ -256,6 +257,8 @@ enum Written {
 pub(super) struct Client<'a> {
     application: &'a Application,
     connections: Connections<'a>,
+    /// With two sites, the connections to each of the two nodes of the client's site.
+    site_nodes: [Connections<'a>; 2],
     id: usize,
     tables: [Versions; TABLES.len()],
     last_version: u32,
@@ -276,9 +279,11 @@ impl<'a> Client<'a> {
             unknown: BTreeMap::new(),
             changed: BTreeSet::new(),
         };
+        let deployment = &application.sites[application.site_of(id)].deployment;
         Self {
             application,
             connections: application.connect(id),
+            site_nodes: [0, 1].map(|node| Connections::to_node(deployment, node)),
             id,
             tables: [application.profiles, COLLECTION_MEMBERS, COLLECTION_MEMBERS, ORDERS].map(versions),
             last_version: 0,
@@ -529,10 +534,24 @@ impl<'a> Client<'a> {
         result
     }
 
+    /// Writes an entry. With two sites, often reads it at once through either node of the site, as after a failover.
+    fn write_and_read(&mut self, table: Table, entry: usize) -> Result<(), Failure> {
+        self.write(table, entry)?;
+        if !self.application.has_two_sites() || random_bool(0.5) {
+            return Ok(());
+        }
+        let node = random_range(0..self.site_nodes.len());
+        self.site_nodes[node].follow_deployment();
+        std::mem::swap(&mut self.connections, &mut self.site_nodes[node]);
+        let result = self.read(table, entry);
+        std::mem::swap(&mut self.connections, &mut self.site_nodes[node]);
+        result.map(drop)
+    }
+
     fn update(&mut self, table: Table) -> Result<(), Failure> {
         let entry = self.pick(table);
         self.read(table, entry)?;
-        self.write(table, entry)
+        self.write_and_read(table, entry)
     }
 
     /// Finds a customer's open orders with the secondary index.
@@ -553,40 +572,33 @@ impl<'a> Client<'a> {
         Ok(())
     }
 
-    /// Logs in, logs out, or reads a session. A replaced session is left to expire, some of them after a jump of the clocks.
+    /// Logs in, or reads a session. A replaced session is left to expire, some of them after a jump of the clocks.
     fn use_session(&mut self) -> Result<(), Failure> {
         let slot = random_range(0..SESSIONS);
-        match (random_range(0..20), self.sessions[slot].take()) {
-            (0, Some(Session { key, .. })) => {
-                self.connections.redis(&["DEL", &key])?;
-                self.remember(Written::Session { slot });
-                self.sessions[slot] =
-                    Some(Session { key, end: SystemTime::UNIX_EPOCH..SystemTime::UNIX_EPOCH });
-            }
-            (1..5, _) | (_, None) => {
-                let lifetime = match random_range(0..100) {
-                    0 => 3 * DAY,
-                    1 => 90 * DAY,
-                    _ => Duration::from_secs(random_range(5..60)),
-                };
-                let key = format!("session:{:032x}", rand::random::<u128>());
-                let sent_at = SystemTime::now();
-                self.connections.redis(&[
-                    "SET",
-                    &key,
-                    &key.repeat(5),
-                    "EX",
-                    &lifetime.as_secs().to_string(),
-                ])?;
-                self.remember(Written::Session { slot });
-                let end = sent_at + lifetime - EXPIRY_SLACK..SystemTime::now() + lifetime + EXPIRY_SLACK;
-                self.sessions[slot] = Some(Session { key, end });
-            }
-            (_, session) => {
-                self.sessions[slot] = session;
-                self.read_session(slot)?;
-            }
+        if self.sessions[slot].is_some() && random_bool(0.8) {
+            return self.read_session(slot);
         }
+        self.sessions[slot] = None;
+        let lifetime = match random_range(0..100) {
+            0 => 3 * DAY,
+            1 => 90 * DAY,
+            _ => Duration::from_secs(random_range(5..60)),
+        };
+        let key = format!("session:{:032x}", rand::random::<u128>());
+        let sent_at = SystemTime::now();
+        self.connections.redis(&["SET", &key, &key.repeat(5), "EX", &lifetime.as_secs().to_string()])?;
+        self.remember(Written::Session { slot });
+        let end = sent_at + lifetime - EXPIRY_SLACK..SystemTime::now() + lifetime + EXPIRY_SLACK;
+        self.sessions[slot] = Some(Session { key, end });
+        Ok(())
+    }
+
+    fn log_out(&mut self) -> Result<(), Failure> {
+        let slot = random_range(0..SESSIONS);
+        let Some(Session { key, .. }) = self.sessions[slot].take() else { return self.use_session() };
+        self.connections.redis(&["DEL", &key])?;
+        self.remember(Written::Session { slot });
+        self.sessions[slot] = Some(Session { key, end: SystemTime::UNIX_EPOCH..SystemTime::UNIX_EPOCH });
         Ok(())
     }
 

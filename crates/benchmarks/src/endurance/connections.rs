@@ -134,6 +134,8 @@ pub(super) struct Connections<'a> {
     http: Option<HttpClient>,
     /// The index of the node that HTTP requests go to, modulo the number of nodes.
     http_node: usize,
+    /// The index of the only node to use, if the connections do not fail over.
+    only_node: Option<usize>,
 }
 
 impl<'a> Connections<'a> {
@@ -142,20 +144,32 @@ impl<'a> Connections<'a> {
         let http_node = rand::random_range(0..12);
         let mut sentinels = Vec::from_iter(0..nodes.len());
         sentinels.shuffle(&mut rand::rng());
-        Self { deployment, nodes, sentinels, redis: None, redis_count: 0, http: None, http_node }
+        Self {
+            deployment,
+            nodes,
+            sentinels,
+            redis: None,
+            redis_count: 0,
+            http: None,
+            http_node,
+            only_node: None,
+        }
     }
 
-    /// Connects to the node with the given index in the deployment, whichever is the master.
-    pub(super) fn connect_to(&mut self, node: usize) -> anyhow::Result<()> {
-        self.redis = Some(RawClient::connect(&self.nodes[node].redis)?);
-        Ok(())
+    /// Creates connections that always use the node with the given index in the deployment, whichever is the master.
+    pub(super) fn to_node(deployment: &'a Deployment, node: usize) -> Self {
+        Self { only_node: Some(node), ..Self::new(deployment) }
     }
 
     /// Closes the connections and returns `true` if the deployment has changed. Call this between operations.
     pub(super) fn follow_deployment(&mut self) -> bool {
         let has_changed = !Arc::ptr_eq(&self.deployment.nodes(), &self.nodes);
         if has_changed {
-            *self = Self { redis_count: self.redis_count, ..Self::new(self.deployment) };
+            *self = Self {
+                redis_count: self.redis_count,
+                only_node: self.only_node,
+                ..Self::new(self.deployment)
+            };
         }
         has_changed
     }
@@ -202,8 +216,16 @@ impl<'a> Connections<'a> {
     }
 
     fn take_redis(&mut self) -> Result<RawClient, Failure> {
-        self.redis_count += u64::from(self.redis.is_none());
-        self.redis.take().map_or_else(|| self.connect_to_master(), Ok)
+        if let Some(client) = self.redis.take() {
+            return Ok(client);
+        }
+        self.redis_count += 1;
+        match self.only_node {
+            Some(node) => {
+                RawClient::connect(&self.nodes[node].redis).map_err(|error| Failure::from_io(&error))
+            }
+            None => self.connect_to_master(),
+        }
     }
 
     fn count_written(&self, bytes: usize) {
@@ -239,7 +261,7 @@ impl<'a> Connections<'a> {
         if method != "GET" {
             self.count_written(path.len() + body.len());
         }
-        let endpoint = &self.nodes[self.http_node % self.nodes.len()].http;
+        let endpoint = &self.nodes[self.only_node.unwrap_or(self.http_node % self.nodes.len())].http;
         let client = self.http.get_or_insert_with(|| HttpClient::new(endpoint).with_keep_alive());
         let failure = match client.send(method, path, headers, body.as_bytes()) {
             Ok(response) if response.status < 400 || response.status == 404 => return Ok(response),

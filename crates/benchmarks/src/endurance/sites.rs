@@ -294,11 +294,10 @@ impl Sites<'_, '_> {
     /// Checks that a subscriber at the site `to` receives a message from another node, at the site `from`.
     fn check_message(&self, from: usize, to: usize) -> anyhow::Result<()> {
         let channel = format!("check:{from}:{to}");
-        let subscriber = &mut self.connections()[to];
-        subscriber.connect_to(0)?;
+        let sites = &self.operator.application.sites;
+        let mut subscriber = Connections::to_node(&sites[to].deployment, 0);
         subscriber.redis(&["SUBSCRIBE", &channel])?;
-        let publisher = &mut self.connections()[from];
-        publisher.connect_to(1)?;
+        let mut publisher = Connections::to_node(&sites[from].deployment, 1);
         publisher.redis(&["PUBLISH", &channel, "hello"])?;
         subscriber
             .with_redis(receive)
