@@ -10,26 +10,25 @@
 //! reacts only after clients have been delayed, and counts bytes instead of CPU time. These scans therefore have their own
 //! threads, which run only while a core is idle. Each step of such work starts with a scan, so all of it slows down on a busy
 //! node. A higher nice value is not enough, because Linux then lets a thread finish its time slice before a client's next step.
-//! Repairs must never stop, so these scans can also use the ordinary readers for a small share of the time.
+//! Repairs must never stop, so these scans use the ordinary readers while they get less than a small share of the time.
 //!
 //! Secondary indexes also have their own threads. The first scan of a term that millions of keys have left can take seconds, and
 //! must delay neither the reads of keys nor other indexes. The indexes therefore take turns, and none may use all threads.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::mpsc::{self, Receiver, Sender};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use gramme_api::{HashedKey, Namespace};
-use gramme_base::TokenBucket;
 use gramme_object::Key;
 use gramme_ring::KeyHash;
 use gramme_step::{IndexPage, IndexRead, IndexRow, Input, LoadFailed, ScanPage, ScanRange};
 use gramme_storage::{IndexRange, Range, ReadError, RowKey, Store};
 use gramme_wire::peer::Priority;
 use parking_lot::{Condvar, Mutex, MutexGuard};
+use rustix::time::{ClockId, clock_gettime};
 use tokio::sync::Notify;
 
 use super::disk::{index_row_key, row_key, storage_namespace, stored_object};
@@ -46,10 +45,13 @@ const SLOW_READ: Duration = Duration::from_micros(100);
 /// The number of consecutive fast reads that make a batch one read larger.
 const FAST_READS_PER_STEP: usize = 4;
 
-/// The time for which background scans may use the ordinary readers, in microseconds per second.
-const BACKGROUND_US_PER_SECOND: u64 = 50_000;
-/// The longest time with which one scan counts toward that share, so that a stalled disk does not end it for long.
-const MAX_CHARGED_TIME: Duration = Duration::from_millis(500);
+/// Background scans get at least the time of one thread divided by this number.
+const BACKGROUND_SHARE_DIVISOR: u64 = 20;
+/// The longest past period whose unused share scans can make up for, in microseconds.
+const MAX_SHARE_ARREARS_US: u64 = 1_000_000;
+/// The longest future period whose share scans can use in advance, in microseconds. This is how long they pause at most after a
+/// stalled disk, or when a node stops being idle.
+const MAX_SHARE_ADVANCE_US: u64 = 10_000_000;
 
 /// A point read or range scan for a reader thread to execute.
 #[derive(Debug)]
@@ -64,46 +66,107 @@ pub(super) enum ReadJob {
 struct ReadBatch {
     jobs: Vec<ReadJob>,
     results: Arc<ReadResults>,
-    /// The share that pays for the reads, if they are background work on an ordinary reader.
-    share: Option<Arc<BackgroundShare>>,
+    charge: Charge,
 }
 
-/// The share of the ordinary readers' time that background scans may use.
+/// The way in which a batch counts toward the [`BackgroundShare`].
+#[derive(Debug)]
+enum Charge {
+    None,
+    /// The batch occupies an ordinary reader, also while it waits for the disk.
+    Elapsed(Arc<BackgroundShare>),
+    /// The batch runs on a background thread, which may mostly wait for an idle core.
+    CpuTime(Arc<BackgroundShare>),
+}
+
+/// The minimum share of time for which background scans run.
+///
+/// Scans on idle cores count too. Each scan causes about as much work on the workers, so a share on top of the idle time would
+/// overload a node that had time to spare.
 #[derive(Debug)]
 struct BackgroundShare {
     started_at: Instant,
-    /// The remaining time, in microseconds.
-    token_bucket: Mutex<TokenBucket>,
+    /// The time up to which scans have had their share, in microseconds since `started_at`. It has no lock, because a
+    /// background thread can be preempted for long.
+    covered_until_us: AtomicU64,
 }
 
 impl Default for BackgroundShare {
     fn default() -> Self {
-        Self {
-            started_at: Instant::now(),
-            token_bucket: Mutex::new(TokenBucket::new(BACKGROUND_US_PER_SECOND)),
-        }
+        Self { started_at: Instant::now(), covered_until_us: AtomicU64::new(0) }
     }
 }
 
 impl BackgroundShare {
-    fn has_time(&self, now: Instant) -> bool {
-        let mut token_bucket = self.token_bucket.lock();
-        token_bucket.refill((now - self.started_at).as_micros() as u64);
-        token_bucket.has_tokens()
+    fn is_due(&self, now: Instant) -> bool {
+        self.covered_until_us.load(Ordering::Relaxed) <= (now - self.started_at).as_micros() as u64
     }
 
-    fn charge(&self, elapsed: Duration) {
-        self.token_bucket.lock().consume(elapsed.min(MAX_CHARGED_TIME).as_micros() as u64);
+    /// Records a scan that has taken `time` and has ended at `now`.
+    fn charge(&self, now: Instant, time: Duration) {
+        let now_us = (now - self.started_at).as_micros() as u64;
+        let added_us = BACKGROUND_SHARE_DIVISOR * time.as_micros() as u64;
+        self.covered_until_us.update(Ordering::Relaxed, Ordering::Relaxed, |covered_us| {
+            let from_us = covered_us.max(now_us.saturating_sub(MAX_SHARE_ARREARS_US));
+            (from_us + added_us).min(now_us + MAX_SHARE_ADVANCE_US)
+        });
     }
 }
 
 /// The job queues of the reader pool.
-#[derive(Clone, Debug)]
+#[derive(Debug, Default)]
 struct Queues {
-    foreground: Sender<ReadBatch>,
-    background: Sender<ReadBatch>,
+    foreground: ReadQueue,
+    background: ReadQueue,
     share: Arc<BackgroundShare>,
-    indexes: Arc<IndexQueue>,
+    indexes: IndexQueue,
+}
+
+impl Queues {
+    fn close(&self) {
+        self.foreground.close();
+        self.background.close();
+        self.indexes.close();
+    }
+}
+
+/// A queue whose reads start in order.
+///
+/// Its idle threads sleep at once. Threads that share a channel's receiver, or use a channel that spins, first yield several
+/// times. Each yield gives up a time slice, so on a busy machine, reads would wait for many milliseconds.
+#[derive(Debug, Default)]
+struct ReadQueue {
+    state: Mutex<QueuedReads>,
+    changed: Condvar,
+}
+
+#[derive(Debug, Default)]
+struct QueuedReads {
+    batches: VecDeque<ReadBatch>,
+    is_closed: bool,
+}
+
+impl ReadQueue {
+    fn push(&self, batch: ReadBatch) {
+        self.state.lock().batches.push_back(batch);
+        self.changed.notify_one();
+    }
+
+    /// Runs reads until the queue is closed.
+    fn serve(&self, store: &Store, sizer: &BatchSizer) {
+        let mut queued = self.state.lock();
+        while !queued.is_closed {
+            match queued.batches.pop_front() {
+                Some(batch) => MutexGuard::unlocked(&mut queued, || batch.run(store, sizer)),
+                None => self.changed.wait(&mut queued),
+            }
+        }
+    }
+
+    fn close(&self) {
+        self.state.lock().is_closed = true;
+        self.changed.notify_all();
+    }
 }
 
 /// A queue in which the builds of indexes take turns.
@@ -222,8 +285,7 @@ struct ReadResults {
 #[derive(Debug)]
 pub(super) struct ReaderPool {
     threads: Vec<JoinHandle<()>>,
-    stopping: Arc<AtomicBool>,
-    indexes: Arc<IndexQueue>,
+    queues: Arc<Queues>,
 }
 
 /// A worker's handle for submitting disk reads and collecting their results.
@@ -231,7 +293,7 @@ pub(super) struct ReaderPool {
 pub(super) struct ReadHandle {
     store: Arc<Store>,
     /// `None` if reads run on the caller's thread.
-    queues: Option<Queues>,
+    queues: Option<Arc<Queues>>,
     sizer: Arc<BatchSizer>,
     results: Arc<ReadResults>,
 }
@@ -246,9 +308,12 @@ impl ReaderPool {
         shard_count: usize,
         inline: bool,
     ) -> std::io::Result<(Self, Vec<ReadHandle>)> {
-        let mut readers = Self { threads: Vec::new(), stopping: Arc::default(), indexes: Arc::default() };
+        let mut readers = Self { threads: Vec::new(), queues: Arc::default() };
         let sizer = Arc::new(BatchSizer::default());
-        let queues = if inline { None } else { Some(readers.spawn(store, &sizer)?) };
+        if !inline {
+            readers.spawn(store, &sizer)?;
+        }
+        let queues = (!inline).then(|| Arc::clone(&readers.queues));
         let reads = |_| ReadHandle {
             store: Arc::clone(store),
             queues: queues.clone(),
@@ -258,40 +323,35 @@ impl ReaderPool {
         Ok((readers, (0..shard_count).map(reads).collect()))
     }
 
-    /// Starts the threads, and returns their queues.
-    fn spawn(&mut self, store: &Arc<Store>, sizer: &Arc<BatchSizer>) -> std::io::Result<Queues> {
-        let foreground = self.spawn_readers(store, sizer, Priority::Foreground)?;
-        let background = self.spawn_readers(store, sizer, Priority::Background)?;
+    fn spawn(&mut self, store: &Arc<Store>, sizer: &Arc<BatchSizer>) -> std::io::Result<()> {
+        self.spawn_readers(store, sizer, Priority::Foreground)?;
+        self.spawn_readers(store, sizer, Priority::Background)?;
         for number in 0..INDEX_READER_THREADS {
             let store = Arc::clone(store);
             let sizer = Arc::clone(sizer);
-            let queue = Arc::clone(&self.indexes);
+            let queues = Arc::clone(&self.queues);
             let thread = std::thread::Builder::new().name(format!("index-reader-{number}"));
-            self.threads.push(thread.spawn(move || queue.serve(&store, &sizer))?);
+            self.threads.push(thread.spawn(move || queues.indexes.serve(&store, &sizer))?);
         }
-        Ok(Queues { foreground, background, share: Arc::default(), indexes: Arc::clone(&self.indexes) })
+        Ok(())
     }
 
-    /// Starts the threads for the reads with `priority`, and returns their queue.
+    /// Starts the threads for the reads with `priority`.
     fn spawn_readers(
         &mut self,
         store: &Arc<Store>,
         sizer: &Arc<BatchSizer>,
         priority: Priority,
-    ) -> std::io::Result<Sender<ReadBatch>> {
-        let (sender, queue) = mpsc::channel::<ReadBatch>();
-        let queue = Arc::new(Mutex::new(queue));
+    ) -> std::io::Result<()> {
         for number in 0..READER_THREADS {
             let store = Arc::clone(store);
-            let queue = Arc::clone(&queue);
-            let stopping = Arc::clone(&self.stopping);
+            let queues = Arc::clone(&self.queues);
             let sizer = Arc::clone(sizer);
-            let work = move || {
-                if priority == Priority::Background {
+            let work = move || match priority {
+                Priority::Foreground => queues.foreground.serve(&store, &sizer),
+                Priority::Background => {
                     run_only_on_idle_cores();
-                }
-                while let Some(batch) = next(&queue).filter(|_| !stopping.load(Ordering::Relaxed)) {
-                    batch.run(&store, &sizer);
+                    queues.background.serve(&store, &sizer);
                 }
             };
             let name = match priority {
@@ -300,14 +360,13 @@ impl ReaderPool {
             };
             self.threads.push(std::thread::Builder::new().name(name).spawn(work)?);
         }
-        Ok(sender)
+        Ok(())
     }
 
     /// Stops the reader threads without finishing queued reads, and releases the store. All workers must have
     /// exited.
     pub(super) fn stop(mut self) {
-        self.stopping.store(true, Ordering::Relaxed);
-        self.indexes.close();
+        self.queues.close();
         for thread in self.threads.drain(..) {
             if thread.join().is_err() {
                 tracing::error!("a reader thread panicked");
@@ -318,7 +377,7 @@ impl ReaderPool {
 
 impl Drop for ReaderPool {
     fn drop(&mut self) {
-        self.indexes.close();
+        self.queues.close();
     }
 }
 
@@ -335,10 +394,12 @@ impl ReadHandle {
             IndexRead::Missing(_) => u64::MAX,
         };
         let jobs = vec![ReadJob::Index { read, rows, submitted_at: Instant::now() }];
-        let Some(Queues { indexes, .. }) = &self.queues else {
+        let Some(Queues { indexes, .. }) = self.queues.as_deref() else {
             return self.submit(jobs, Priority::Foreground);
         };
-        indexes.lock().push(build, ReadBatch { jobs, results: Arc::clone(&self.results), share: None });
+        indexes
+            .lock()
+            .push(build, ReadBatch { jobs, results: Arc::clone(&self.results), charge: Charge::None });
         indexes.changed.notify_one();
     }
 
@@ -354,15 +415,14 @@ impl ReadHandle {
         let Some(queues) = &self.queues else {
             return self.results.extend(jobs.into_iter().map(|job| read(&self.store, job)).collect());
         };
-        let (queue, share) = match priority {
-            Priority::Foreground => (&queues.foreground, None),
-            Priority::Background if queues.share.has_time(Instant::now()) => {
-                (&queues.foreground, Some(Arc::clone(&queues.share)))
+        let (queue, charge) = match priority {
+            Priority::Foreground => (&queues.foreground, Charge::None),
+            Priority::Background if queues.share.is_due(Instant::now()) => {
+                (&queues.foreground, Charge::Elapsed(Arc::clone(&queues.share)))
             }
-            Priority::Background => (&queues.background, None),
+            Priority::Background => (&queues.background, Charge::CpuTime(Arc::clone(&queues.share))),
         };
-        // The readers outlive the workers, so sending cannot fail.
-        drop(queue.send(ReadBatch { jobs, results: Arc::clone(&self.results), share }));
+        queue.push(ReadBatch { jobs, results: Arc::clone(&self.results), charge });
     }
 
     /// Waits until the results of this worker's background disk reads are available.
@@ -386,13 +446,34 @@ impl ReadBatch {
             }
             input
         };
-        let charged = self.share.map(|share| (share, Instant::now()));
-        let inputs = self.jobs.into_iter().map(run).collect();
-        if let Some((share, started_at)) = charged {
-            share.charge(started_at.elapsed());
-        }
+        let inputs = self.charge.measure(|| self.jobs.into_iter().map(run).collect());
         self.results.extend(inputs);
     }
+}
+
+impl Charge {
+    /// Runs `work`, and charges its time.
+    fn measure<T>(self, work: impl FnOnce() -> T) -> T {
+        match self {
+            Self::None => work(),
+            Self::Elapsed(share) => {
+                let started_at = Instant::now();
+                let result = work();
+                share.charge(Instant::now(), started_at.elapsed());
+                result
+            }
+            Self::CpuTime(share) => {
+                let before = thread_cpu_time();
+                let result = work();
+                share.charge(Instant::now(), thread_cpu_time().saturating_sub(before));
+                result
+            }
+        }
+    }
+}
+
+fn thread_cpu_time() -> Duration {
+    Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap_or_default()
 }
 
 impl ReadResults {
@@ -416,10 +497,6 @@ fn run_only_on_idle_cores() {
             tracing::debug!(?error, "cannot lower the priority of a background thread");
         }
     }
-}
-
-fn next<T>(queue: &Mutex<Receiver<T>>) -> Option<T> {
-    queue.lock().recv().ok()
 }
 
 /// Executes a read and converts a panic into a failed read, so that the replica does not wait indefinitely.
@@ -570,6 +647,26 @@ mod tests {
     }
 
     #[test]
+    fn ordinary_readers_only_make_up_for_missing_idle_time() {
+        const SCAN: Duration = Duration::from_millis(1);
+        // The scans on idle cores in every 100 ms, and those that the ordinary readers must add in 100 seconds.
+        for (idle_scans, expected) in [(0, 5_000_u32), (2, 3_000), (5, 0), (50, 0)] {
+            let share = BackgroundShare::default();
+            let mut ordinary_scans: u32 = 0;
+            for step in 0..100_000 {
+                let now = share.started_at + step * SCAN;
+                if step % 100 < idle_scans {
+                    share.charge(now, SCAN);
+                } else if share.is_due(now) {
+                    share.charge(now, SCAN);
+                    ordinary_scans += 1;
+                }
+            }
+            assert!(ordinary_scans.abs_diff(expected) <= 5, "{ordinary_scans} with {idle_scans}");
+        }
+    }
+
+    #[test]
     fn scan_does_not_start_after_its_timeout() {
         let directory = tempfile::tempdir().expect("a directory");
         let store = open_store(&directory);
@@ -584,20 +681,14 @@ mod tests {
     fn loads_are_batched_while_reads_are_fast_and_have_own_queue() {
         let directory = tempfile::tempdir().expect("a directory");
         let store = open_store(&directory);
-        let (foreground, queue) = mpsc::channel();
-        let (background, background_queue) = mpsc::channel();
+        let take = |queue: &ReadQueue| std::mem::take(&mut queue.state.lock().batches);
         // No time passes for this share during the test.
         let started_at = Instant::now() + Duration::from_secs(3_600);
         let share = Arc::new(BackgroundShare { started_at, ..BackgroundShare::default() });
-        let indexes = Arc::new(IndexQueue::default());
+        let queues = Arc::new(Queues { share: Arc::clone(&share), ..Queues::default() });
         let handle = ReadHandle {
             store: store.into(),
-            queues: Some(Queues {
-                foreground,
-                background,
-                share: Arc::clone(&share),
-                indexes: Arc::clone(&indexes),
-            }),
+            queues: Some(Arc::clone(&queues)),
             sizer: Arc::default(),
             results: Arc::default(),
         };
@@ -615,7 +706,7 @@ mod tests {
                 batch.run(&handle.store, &BatchSizer::default());
                 handle.take().len()
             };
-            queue.try_iter().map(run).collect::<Vec<_>>()
+            take(&queues.foreground).into_iter().map(run).collect::<Vec<_>>()
         };
         for _ in 0..1_000 {
             handle.sizer.record(Duration::ZERO);
@@ -628,11 +719,20 @@ mod tests {
 
         let scan = || ReadJob::Scan { scan: 1, rows: ScanRange::Keys(Vec::new()), after: None, limit: 1 };
         handle.read(scan(), Priority::Background);
-        assert!(queue.try_recv().is_ok_and(|batch| batch.share.is_some()));
-        share.charge(Duration::from_secs(3_600));
+        assert!(
+            take(&queues.foreground)
+                .pop_front()
+                .is_some_and(|batch| matches!(batch.charge, Charge::Elapsed(_)))
+        );
+        share.charge(started_at, Duration::from_secs(3_600));
         handle.read(scan(), Priority::Background);
-        assert_eq!((queue.try_iter().count(), background_queue.try_iter().count()), (0, 1));
-        assert!(share.has_time(started_at + Duration::from_secs(10)));
-        assert_eq!(indexes.lock().waiting.len(), 1);
+        assert!(take(&queues.foreground).is_empty());
+        assert!(
+            take(&queues.background)
+                .pop_front()
+                .is_some_and(|batch| matches!(batch.charge, Charge::CpuTime(_)))
+        );
+        assert!(share.is_due(started_at + Duration::from_secs(10)));
+        assert_eq!(queues.indexes.lock().waiting.len(), 1);
     }
 }
