@@ -2,17 +2,54 @@
 //!
 //! The library caches every block that it reads. Objects already have a cache above the store, and their blocks are in the
 //! page cache, so a third copy would only displace the blocks of the tables' indexes.
+//!
+//! The library's cache also waits for its locks. A thread with a low priority can be preempted for hundreds of milliseconds while
+//! it holds one, which would stall the reads of clients. A block whose part of the cache is locked is therefore read from its file.
 
 use std::fs::File;
 use std::sync::Arc;
 
-use lsm_tree::table::block::BlockType;
 use lsm_tree::table::block::decoder::ParsedItem;
+use lsm_tree::table::block::{BlockType, Header};
 use lsm_tree::table::{Block, BlockHandle, DataBlock, IndexBlock};
 use lsm_tree::{CompressionType, DescriptorTable, GlobalTableId, InternalValue, SeqNo, Table};
+use quick_cache::sync::{Cache, DefaultLifecycle};
+use quick_cache::{DefaultHashBuilder, OptionsBuilder, Weighter};
 
 use super::corrupt;
 use super::tree::Keys;
+
+/// The number of cached blocks, which determines how many evicted ones the cache remembers.
+const ESTIMATED_BLOCKS: usize = 10_000;
+/// The part of the cache for blocks that were read repeatedly.
+const HOT_FRACTION: f64 = 0.8;
+
+pub(super) type BlockCache = Cache<BlockId, Block, BlockSize>;
+
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+pub(super) struct BlockId {
+    table: u64,
+    offset: u64,
+}
+
+#[derive(Clone)]
+pub(super) struct BlockSize;
+
+impl Weighter<BlockId, Block> for BlockSize {
+    fn weight(&self, _: &BlockId, block: &Block) -> u64 {
+        Header::serialized_len() as u64 + u64::from(block.header.uncompressed_length)
+    }
+}
+
+pub(super) fn new_block_cache(bytes: u64) -> BlockCache {
+    let options = OptionsBuilder::new()
+        .weight_capacity(bytes)
+        .estimated_items_capacity(ESTIMATED_BLOCKS)
+        .hot_allocation(HOT_FRACTION)
+        .build()
+        .unwrap_or_else(|_| unreachable!("both capacities are set"));
+    Cache::with_options(options, BlockSize, DefaultHashBuilder::default(), DefaultLifecycle::default())
+}
 
 /// Returns `false` if the table has no row for the key with this hash. Does not read from the disk.
 pub(super) fn may_contain(table: &Table, hash: u64) -> bool {
@@ -23,6 +60,7 @@ pub(super) fn may_contain(table: &Table, hash: u64) -> bool {
 pub(super) struct TableReader<'a> {
     pub(super) table: &'a Table,
     pub(super) files: &'a DescriptorTable,
+    pub(super) blocks: &'a BlockCache,
     /// Whether blocks of rows are cached too.
     pub(super) caches_rows: bool,
 }
@@ -82,7 +120,8 @@ impl<'a> TableReader<'a> {
         let table = self.table;
         let id = GlobalTableId::from((0, table.id()));
         let is_cached = self.caches_rows || kind == BlockType::Index;
-        if is_cached && let Some(block) = table.cache.get_block(id, handle.offset()) {
+        let block_id = BlockId { table: table.id(), offset: *handle.offset() };
+        if is_cached && let Ok(Some(block)) = self.blocks.try_get(&block_id) {
             return Ok(block);
         }
         let file = if let Some(file) = self.files.access_for_table(&id) {
@@ -102,7 +141,7 @@ impl<'a> TableReader<'a> {
             return Err(corrupt(&table.path, "a block has the wrong type").into());
         }
         if is_cached {
-            table.cache.insert_block(id, handle.offset(), block.clone());
+            let _ = self.blocks.try_insert(block_id, block.clone());
         }
         Ok(block)
     }

@@ -18,6 +18,7 @@ use xxhash_rust::xxh3::xxh3_128;
 
 use super::corrupt;
 use super::list::ListedTable;
+use super::read::{BlockCache, new_block_cache};
 use super::tree::Keys;
 use crate::Supervisor;
 
@@ -85,7 +86,8 @@ pub(super) fn delete(table: Table) {
 /// Opens the tables of one engine, which share their caches of blocks and open files.
 pub(super) struct TableOpener {
     engine: PathBuf,
-    blocks: Arc<Cache>,
+    pub(super) blocks: Arc<BlockCache>,
+    /// The library's cache, which has no capacity.
     no_blocks: Arc<Cache>,
     pub(super) files: Arc<DescriptorTable>,
 }
@@ -94,19 +96,19 @@ impl TableOpener {
     pub(super) fn new(engine: &Path, cache_bytes: u64) -> Self {
         Self {
             engine: engine.to_owned(),
-            blocks: Arc::new(Cache::with_capacity_bytes(cache_bytes)),
+            blocks: Arc::new(new_block_cache(cache_bytes)),
             no_blocks: Arc::new(Cache::with_capacity_bytes(0)),
             files: Arc::new(DescriptorTable::new(crate::max_engine_files() as usize)),
         }
     }
 
     pub(super) fn open(&self, table: ListedTable) -> lsm_tree::Result<Table> {
-        self.open_with(table, &self.blocks, Some(Arc::clone(&self.files)))
+        self.open_with(table, Some(Arc::clone(&self.files)))
     }
 
     /// Opens a table without reading its filter.
     pub(super) fn open_for_scan(&self, table: ListedTable) -> lsm_tree::Result<Table> {
-        self.open_with(table, &self.no_blocks, None)
+        self.open_with(table, None)
     }
 
     /// Reads rows without displacing the blocks that clients use, and with a descriptor that has its own readahead.
@@ -120,7 +122,6 @@ impl TableOpener {
     fn open_with(
         &self,
         ListedTable { id, checksum }: ListedTable,
-        blocks: &Arc<Cache>,
         files: Option<Arc<DescriptorTable>>,
     ) -> lsm_tree::Result<Table> {
         let path = path(&self.engine, id);
@@ -132,7 +133,7 @@ impl TableOpener {
             Checksum::from_raw(checksum),
             0,
             0,
-            Arc::clone(blocks),
+            Arc::clone(&self.no_blocks),
             files,
             keeps_filter,
             false,

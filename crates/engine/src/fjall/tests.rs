@@ -194,7 +194,7 @@ fn rows_are_cached_only_on_request() {
     let fixture = Fixture::new(EngineSizes { table_bytes: 8 << 20, ..SIZES });
     // The index of this table has several partitions.
     fixture.apply((0..1_000).map(put));
-    let cached = || fixture.engine.tree().tables().next().expect("a table").cache.size();
+    let cached = || fixture.engine.opener.blocks.weight();
     let all = ScanRange { from: &[], to: None, is_reversed: false, is_cached: false };
     let rows = fixture.scan(all);
     assert_eq!(rows.len(), 1_000);
@@ -207,6 +207,20 @@ fn rows_are_cached_only_on_request() {
     assert!(cached() < 20 * ROW_BYTES);
     assert_eq!(fixture.scan(ScanRange { is_cached: true, ..all }), rows);
     assert!(cached() > 500 * ROW_BYTES);
+}
+
+#[test]
+fn reads_do_not_wait_for_locked_cache() {
+    let fixture = Fixture::new(SIZES);
+    fixture.apply((0..10).map(put));
+    let all = ScanRange { from: &[], to: None, is_reversed: false, is_cached: true };
+    let rows = fixture.scan(all);
+    assert!(!fixture.engine.opener.blocks.is_empty());
+    // The cache holds the lock of each block during this call.
+    fixture.engine.opener.blocks.retain(|_, _| {
+        assert_eq!(fixture.scan(all), rows);
+        true
+    });
 }
 
 #[test]

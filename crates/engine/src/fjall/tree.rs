@@ -18,7 +18,7 @@ use lsm_tree::table::filter::standard_bloom::Builder as BloomFilter;
 use lsm_tree::{DescriptorTable, InternalValue, Slice, Table};
 
 use super::list::TableList;
-use super::read::{TableReader, may_contain};
+use super::read::{BlockCache, TableReader, may_contain};
 use super::table::{self, TableOpener, file_bytes};
 
 /// The number of rows from which the garbage is estimated. The standard error is at most 3 % of the tree.
@@ -108,6 +108,7 @@ impl Run {
 #[derive(Clone)]
 pub(super) struct Tree {
     files: Arc<DescriptorTable>,
+    blocks: Arc<BlockCache>,
     /// No run is empty.
     runs: BTreeMap<RunId, Run>,
     next_run: RunId,
@@ -115,7 +116,12 @@ pub(super) struct Tree {
 
 impl Tree {
     pub(super) fn open(list: &TableList, opener: &TableOpener) -> lsm_tree::Result<Self> {
-        let mut tree = Self { files: Arc::clone(&opener.files), runs: BTreeMap::new(), next_run: 0 };
+        let mut tree = Self {
+            files: Arc::clone(&opener.files),
+            blocks: Arc::clone(&opener.blocks),
+            runs: BTreeMap::new(),
+            next_run: 0,
+        };
         let mut tables = BTreeMap::new();
         for run in &list.runs {
             let mut spans = Vec::new();
@@ -186,7 +192,7 @@ impl Tree {
     }
 
     pub(super) fn reader<'a>(&'a self, table: &'a Table, caches_rows: bool) -> TableReader<'a> {
-        TableReader { table, files: &self.files, caches_rows }
+        TableReader { table, files: &self.files, blocks: &self.blocks, caches_rows }
     }
 
     /// Returns the newest value or tombstone that some of the runs have for `key`.
