@@ -32,6 +32,8 @@ const DRAIN_TIMEOUT_US: u64 = 20_000_000;
 /// The time without coordination messages that shows that none will be sent again, in microseconds. It is several times the
 /// longest interval at which a node repeats one.
 const SETTLED_US: u64 = 5_000_000;
+/// The time after which no healthy node may be degraded, in microseconds. The longest quiet period is 160 seconds.
+const QUIET_TIMEOUT_US: u64 = 170_000_000;
 /// The time in which all replicas must converge after all faults are healed, in microseconds.
 ///
 /// This covers two maximum anti-entropy intervals, because one exchange may be lost.
@@ -471,6 +473,7 @@ impl Cluster {
                 }
             }
         }
+        self.wait_until_none_degraded();
         // Long after the last deadline, no request may still be in flight.
         self.run_until(self.now + DRAIN_TIMEOUT_US);
         self.assert_coordination_settled();
@@ -484,6 +487,20 @@ impl Cluster {
         self.assert_all_responded();
         for node in 0..self.members() {
             self.assert_idle(node);
+        }
+    }
+
+    /// Waits until the quiet periods of all degraded nodes have ended, because such a node then takes its keys back.
+    fn wait_until_none_degraded(&mut self) {
+        let deadline = self.now + QUIET_TIMEOUT_US;
+        while let Some(node) =
+            (0..self.members()).find(|node| self.stats(*node).is_some_and(|stats| stats.degraded > 0))
+        {
+            if self.now >= deadline {
+                let description = format!("node {node} stays degraded without a fault");
+                return self.record_violation(RuntimeViolation::Unbounded(description));
+            }
+            self.run_until(self.now + 1_000_000);
         }
     }
 
