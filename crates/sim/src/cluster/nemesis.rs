@@ -182,6 +182,15 @@ impl Cluster {
         self.clients_paused_until = self.now + PROVISIONAL_DELAY_US + 500_000;
     }
 
+    /// Crashes a node, and lets its peers notice that at once. It is then started again.
+    pub(super) fn crash_and_disconnect(&mut self, node: usize) {
+        self.kill(node);
+        for other in (0..self.members()).filter(|other| *other != node) {
+            self.schedule(0, Event::DetectDisconnect { between: (node, other) });
+        }
+        self.start_later(node, self.max_downtime_us);
+    }
+
     /// Asks a node's process to hand over its keys and exit. It is then started again.
     pub(super) fn request_stop(&mut self, node: usize) {
         self.counts.record(Fault::PlannedRestart);

@@ -9,7 +9,8 @@
 //! work. It therefore does not depend on what the other faults have left behind.
 //!
 //! Other races have clients at only one site, and usually zone coordinators. The nodes of that site restart, so a distant node must
-//! stand in for them. Each receives requests as soon as it runs, before it has connected to its peers.
+//! stand in for them. Each receives requests as soon as it runs, before it has connected to its peers. A site of two nodes
+//! usually has quorums of two, which need not overlap, and its nodes can also crash between two operations.
 
 use bytes::Bytes;
 use gramme_api::{ClientGet, ClientPut, ClientRequest, CoordinatorScope, PlanChange, PlanCommand, Response};
@@ -18,7 +19,7 @@ use gramme_object::{
     Command, Content, DEFAULT_TYPE, ETag, Expiry, Key, MutationError, REDIS_TYPE, Reply, STRICT_TYPE,
     WriteOp, parse_integer,
 };
-use gramme_quorum::{GetOptions, PutError, RetryClass};
+use gramme_quorum::{GetOptions, PutError, Quorum, RetryClass};
 use gramme_step::ClientRequestId;
 use rand::RngExt;
 
@@ -48,6 +49,8 @@ const MAX_RESTART_OPERATIONS: i64 = 400;
 const SITE_RACES: usize = 4;
 /// The longest restart in a race whose clients wait for the node, in microseconds. Its peers consider it failed meanwhile.
 const LONG_DOWNTIME_US: u64 = 1_800_000;
+/// The longest restart after a crash, in microseconds. It spans several round trips between the sites.
+const CRASH_DOWNTIME_US: u64 = 400_000;
 /// The number of unknown outcomes that ends a race. Each one can double the cost of the check.
 const MAX_UNKNOWN_OUTCOMES: usize = 4;
 /// The time after which no more operations start, in microseconds.
@@ -165,14 +168,26 @@ enum SiteStage {
     Done,
 }
 
+/// The way in which the nodes of [`Disturbance::SiteRestart`] go down.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum SiteOutage {
+    /// A planned restart, during which the clients use the other node of the site.
+    Short,
+    /// A planned restart, during which the clients pause so that their operations outlast it.
+    Long,
+    /// A crash while no operation is in progress, because a failover need not be atomic for those.
+    Crash,
+}
+
 struct Race {
     rng: Rng,
     /// The bucket type of the string, which is `redis` or `strict`.
     string_type: &'static str,
     disturbance: Disturbance,
     site_stage: SiteStage,
-    /// Whether the clients pause while a node is down, so that their operations outlast a long restart.
-    waits_for_restart: bool,
+    site_outage: SiteOutage,
+    /// The read and write quorum of all puts, if they do not choose their own.
+    quorum: Option<Quorum>,
     /// The first error that was not a failed condition.
     failure: Option<PutError>,
     /// The kind of the key that is used besides the string.
@@ -193,7 +208,8 @@ impl Race {
             string_type: REDIS_TYPE,
             disturbance: Disturbance::None,
             site_stage: SiteStage::Done,
-            waits_for_restart: false,
+            site_outage: SiteOutage::Short,
+            quorum: None,
             failure: None,
             started: 0,
             lock_token: 0,
@@ -243,11 +259,15 @@ impl Race {
         let consistency = match self.rng.random_range(0..8) {
             // The next coordinator could miss the write.
             0 if self.disturbance == Disturbance::None => Consistency::One,
-            1 => Consistency::Primary,
+            1 if self.quorum.is_none() => Consistency::Primary,
             _ => Consistency::Sloppy,
         };
         let timeout_ms = if self.rng.random() { TIMEOUT_MS } else { 3 * TIMEOUT_MS };
         let mut put = new_put(self.key_of(kind), change, consistency, timeout_ms);
+        if let Some(quorum) = self.quorum {
+            put.options.w = quorum;
+            put.read_options.r = quorum;
+        }
         match (kind, op) {
             (Kind::Plain, Op::SetIfAbsent(_)) => put.precondition.if_none_match = Some(vec![ETag::Any]),
             // Any context covers a key that was deleted and garbage-collected since the read.
@@ -384,9 +404,19 @@ impl Cluster {
         let mut race = Race::new(rng);
         race.disturbance = Disturbance::SiteRestart(site);
         race.site_stage = SiteStage::Closing { node: 0, from: cluster.now + 10_000 };
-        race.waits_for_restart = race.rng.random();
-        if race.waits_for_restart {
-            cluster.max_downtime_us = LONG_DOWNTIME_US;
+        if site == 2 && scope == CoordinatorScope::Zone && race.rng.random_range(0..4) > 0 {
+            race.quorum = Some(Quorum::Count(2));
+        }
+        match race.rng.random_range(0..6) {
+            0..2 if race.quorum.is_some() => {
+                race.site_outage = SiteOutage::Crash;
+                cluster.max_downtime_us = CRASH_DOWNTIME_US;
+            }
+            0..3 => {}
+            _ => {
+                race.site_outage = SiteOutage::Long;
+                cluster.max_downtime_us = LONG_DOWNTIME_US;
+            }
         }
         self.run_race(cluster, race);
     }
@@ -439,11 +469,17 @@ impl Cluster {
     /// Continues the restarts of the first `site` nodes.
     fn restart_site(&mut self, race: &mut Race, site: usize) {
         match race.site_stage {
-            SiteStage::Closing { node, from }
-                if from <= self.now && !self.pending_requests.values().any(|pending| pending.is_at(node)) =>
-            {
+            SiteStage::Closing { node, from } if from <= self.now => {
+                let crashes = race.site_outage == SiteOutage::Crash;
+                if self.pending_requests.values().any(|pending| crashes || pending.is_at(node)) {
+                    return;
+                }
                 race.site_stage = SiteStage::Restarting { node, run_id: self.nodes[node].run_id };
-                self.request_stop(node);
+                if crashes {
+                    self.crash_and_disconnect(node);
+                } else {
+                    self.request_stop(node);
+                }
             }
             SiteStage::Restarting { node, run_id }
                 if self.nodes[node].run_id != run_id && self.nodes[node].replica.is_some() =>
@@ -461,11 +497,14 @@ impl Cluster {
 
     /// Returns `node`, or the one that takes its clients during the disturbance. Returns `None` if they must wait.
     fn entry_node(&self, race: &Race, node: usize) -> Option<usize> {
-        if race.waits_for_restart && self.nodes[..self.members()].iter().any(|node| node.replica.is_none()) {
+        let is_down = self.nodes[..self.members()].iter().any(|node| node.replica.is_none());
+        if race.site_outage == SiteOutage::Long && is_down {
             return None;
         }
         let is_open = |node: &usize| match race.site_stage {
-            SiteStage::Closing { node: closing, from } => *node != closing || self.now < from,
+            SiteStage::Closing { node: closing, from } => {
+                self.now < from || *node != closing && race.site_outage != SiteOutage::Crash
+            }
             SiteStage::Restarting { node: restarting, .. } => *node != restarting,
             SiteStage::Done => true,
         };
