@@ -219,18 +219,22 @@ impl Server {
     /// A copy reads with the quorums of each database, which need not overlap those of the writes.
     pub(crate) fn wait_for_replication(&self, observation: &Observation) -> Option<String> {
         let started_at = Instant::now();
-        let is_replicated = |client: &Connector| {
+        let is_replicated = |client: &Connector| -> RedisResult<bool> {
             let elapsed = started_at.elapsed();
-            let info = client.open().ok()?.query(cmd("INFO").arg("lag")).ok()?;
-            Some(Duration::from_millis(State::new(info).number("replication_lag_ms")?) <= elapsed)
+            let state = State::new(client.open()?.query(cmd("INFO").arg("lag"))?);
+            Ok(state.number("replication_lag_ms").is_some_and(|ms| Duration::from_millis(ms) <= elapsed))
         };
         for (client, state) in self.clients.iter().zip(&observation.0) {
-            while state.as_ref().is_some_and(State::is_gramme) && is_replicated(client) != Some(true) {
+            while state.as_ref().is_some_and(State::is_gramme) {
+                let doubt = match is_replicated(client) {
+                    Ok(true) => break,
+                    Ok(false) => {
+                        "other members may lack some of its writes; wait with `gramme status --wait`".into()
+                    }
+                    Err(error) => format!("cannot read its replication lag: {error}"),
+                };
                 if started_at.elapsed() >= MAX_REPLICATION_WAIT {
-                    return Some(format!(
-                        "{}: other members may lack some of its writes; wait with `gramme status --wait`",
-                        client.name()
-                    ));
+                    return Some(format!("{}: {doubt}", client.name()));
                 }
                 std::thread::sleep(REPLICATION_POLL_INTERVAL);
             }
