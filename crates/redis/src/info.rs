@@ -22,14 +22,17 @@ use crate::table::CommandSpec;
 /// The Redis version that the server reports and whose replies it imitates.
 pub(crate) const VERSION: &str = "7.2.0";
 
+/// The replication lag that `INFO` reports if it is not known.
+const UNKNOWN_LAG: i64 = -1;
+
 /// The reply to `INFO`, except for the key counts and the replication lag, which may have to be determined first.
 pub(crate) struct InfoReport {
     /// The name of each requested section with its space-separated fields.
     sections: Vec<(&'static str, String)>,
     /// The databases that the client may read, or `None` if the `keyspace` section was not requested.
     databases: Option<Vec<usize>>,
-    /// Whether the `lag` section was requested.
-    has_lag: bool,
+    /// The replication lag in milliseconds, or `None` if the `lag` section was not requested.
+    lag_ms: Option<i64>,
 }
 
 impl InfoReport {
@@ -45,15 +48,17 @@ impl InfoReport {
         if self.databases.is_some() {
             keyspace::refresh(server).await;
         }
-        if self.has_lag {
-            let lag_ms = replication_lag_us(server).await.map_or(-1, |us| us.div_ceil(1_000).cast_signed());
-            self.sections.push(("Lag", format!("replication_lag_ms:{lag_ms}")));
+        if let Some(lag_ms) = &mut self.lag_ms
+            && let Some(lag_us) = replication_lag_us(server).await
+        {
+            *lag_ms = lag_us.div_ceil(1_000).cast_signed();
         }
         self.finish(server)
     }
 
     /// Adds the latest key counts, and returns the reply.
-    pub(crate) fn finish(self, server: &Server) -> Reply {
+    pub(crate) fn finish(mut self, server: &Server) -> Reply {
+        self.sections.extend(self.lag_ms.map(|lag_ms| ("Lag", format!("replication_lag_ms:{lag_ms}"))));
         let keyspace = self.databases.map(|databases| {
             let sizes = server.keyspace.sizes();
             let fields = databases.into_iter().filter(|database| sizes[*database].keys > 0).map(|database| {
@@ -81,9 +86,9 @@ pub(crate) fn info(args: &mut Args<'_>) -> Outcome<Plan> {
         sections: sections(session).into_iter().filter(|(name, _)| is_wanted(name)).collect(),
         databases: is_wanted("Keyspace").then(|| readable.collect()),
         // This section waits for the replica, so the monitoring tools that request all sections do not get it.
-        has_lag: is_named("lag"),
+        lag_ms: is_named("lag").then_some(UNKNOWN_LAG),
     };
-    if report.databases.is_some() || report.has_lag {
+    if report.databases.is_some() || report.lag_ms.is_some() {
         return Ok(BarrierCommand::Info(report).into());
     }
     Ok(report.finish(&session.server).into())

@@ -39,6 +39,8 @@ fn slow_log_and_info_report_commands_and_keys() -> anyhow::Result<()> {
             info.split("db1:keys=").nth(1).and_then(|rest| rest.split(',').next()?.parse::<u32>().ok());
         keys.is_some_and(|keys| (2_400..3_600).contains(&keys))
     })?;
+    let watched = client.query("WATCH a\nMULTI\nINFO lag\nEXEC")?;
+    ensure!(watched.contains("|replication_lag_ms:-1|"), "{watched}");
     info_has_fields_of_dashboards(&dev, &mut client)
 }
 
