@@ -78,7 +78,10 @@ fn isolated_site_of_three_nodes_serves_keys_without_one_node() -> anyhow::Result
         n6 = { zone = "south" }
     "#;
     let mut cluster = TestCluster::builder(6).layout(layout.to_owned()).proxy().start()?;
+    cluster.run(&["props", "--type", "redis", "1", "pw=3"])?;
     cluster.run(&["status", "--wait"])?;
+    let mut both_sites = RawClient::connect(cluster.redis(0))?;
+    both_sites.expect("SELECT 1\nSET name a", "+OK|+OK|")?;
     let mut clients = [RawClient::connect(cluster.redis(0))?, RawClient::connect(cluster.redis(1))?];
     for key in 0..KEYS {
         clients[0].expect(&format!("INCR count:{key}"), ":1|")?;
@@ -93,6 +96,7 @@ fn isolated_site_of_three_nodes_serves_keys_without_one_node() -> anyhow::Result
         clients[0].expect(&format!("INCR count:{key}\nSET name:{key} a"), ":2|+OK|")?;
         clients[1].expect(&format!("INCR count:{key}\nEXISTS name:{key}"), ":3|:1|")?;
     }
+    both_sites.expect("SET name b", "-")?;
     cluster.http(0).get("/readyz")?.assert_status(503).map(drop)
 }
 
