@@ -16,8 +16,8 @@
 //! must delay neither the reads of keys nor other indexes. The indexes therefore take turns, and none may use all threads.
 
 use std::collections::VecDeque;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, PoisonError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
@@ -50,8 +50,8 @@ const BACKGROUND_SHARE_DIVISOR: u64 = 20;
 /// The longest past period whose unused share scans can make up for, in microseconds.
 const MAX_SHARE_ARREARS_US: u64 = 1_000_000;
 /// The longest future period whose share scans can use in advance, in microseconds. This is how long they pause at most after a
-/// stalled disk, or when a node stops being idle.
-const MAX_SHARE_ADVANCE_US: u64 = 10_000_000;
+/// stalled disk, or when a node stops being idle, so it is well below the timeouts of repairs.
+const MAX_SHARE_ADVANCE_US: u64 = 3_000_000;
 
 /// A point read or range scan for a reader thread to execute.
 #[derive(Debug)]
@@ -132,12 +132,12 @@ impl Queues {
 
 /// A queue whose reads start in order.
 ///
-/// Its idle threads sleep at once. Threads that share a channel's receiver, or use a channel that spins, first yield several
-/// times. Each yield gives up a time slice, so on a busy machine, reads would wait for many milliseconds.
+/// It uses the locks of the standard library, whose waiting threads do not yield. Each yield gives up a time slice, so on a busy
+/// machine, reads would wait for many milliseconds. A fair lock could also be handed to a background thread that is not running.
 #[derive(Debug, Default)]
 struct ReadQueue {
-    state: Mutex<QueuedReads>,
-    changed: Condvar,
+    state: std::sync::Mutex<QueuedReads>,
+    changed: std::sync::Condvar,
 }
 
 #[derive(Debug, Default)]
@@ -147,24 +147,31 @@ struct QueuedReads {
 }
 
 impl ReadQueue {
+    fn lock(&self) -> std::sync::MutexGuard<'_, QueuedReads> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     fn push(&self, batch: ReadBatch) {
-        self.state.lock().batches.push_back(batch);
+        self.lock().batches.push_back(batch);
         self.changed.notify_one();
     }
 
     /// Runs reads until the queue is closed.
     fn serve(&self, store: &Store, sizer: &BatchSizer) {
-        let mut queued = self.state.lock();
+        let mut queued = self.lock();
         while !queued.is_closed {
-            match queued.batches.pop_front() {
-                Some(batch) => MutexGuard::unlocked(&mut queued, || batch.run(store, sizer)),
-                None => self.changed.wait(&mut queued),
+            if let Some(batch) = queued.batches.pop_front() {
+                drop(queued);
+                batch.run(store, sizer);
+                queued = self.lock();
+            } else {
+                queued = self.changed.wait(queued).unwrap_or_else(PoisonError::into_inner);
             }
         }
     }
 
     fn close(&self) {
-        self.state.lock().is_closed = true;
+        self.lock().is_closed = true;
         self.changed.notify_all();
     }
 }
@@ -681,7 +688,7 @@ mod tests {
     fn loads_are_batched_while_reads_are_fast_and_have_own_queue() {
         let directory = tempfile::tempdir().expect("a directory");
         let store = open_store(&directory);
-        let take = |queue: &ReadQueue| std::mem::take(&mut queue.state.lock().batches);
+        let take = |queue: &ReadQueue| std::mem::take(&mut queue.lock().batches);
         // No time passes for this share during the test.
         let started_at = Instant::now() + Duration::from_secs(3_600);
         let share = Arc::new(BackgroundShare { started_at, ..BackgroundShare::default() });
@@ -732,7 +739,7 @@ mod tests {
                 .pop_front()
                 .is_some_and(|batch| matches!(batch.charge, Charge::CpuTime(_)))
         );
-        assert!(share.is_due(started_at + Duration::from_secs(10)));
+        assert!(share.is_due(started_at + Duration::from_secs(3)));
         assert_eq!(queues.indexes.lock().waiting.len(), 1);
     }
 }
