@@ -57,6 +57,8 @@ pub struct RecoveryStats {
     pub layout_races: u64,
     /// The number of races with zone coordinators that were checked while all nodes of the clients' site restarted.
     pub site_races: u64,
+    /// The number of races that were checked while both nodes of the clients' site crashed in turn.
+    pub site_crash_races: u64,
     /// The number of requests in the availability phase that had to succeed promptly, and did.
     pub prompt_requests: u64,
     /// The number of strict keys that were used.
@@ -103,6 +105,7 @@ impl RecoveryStats {
         self.broken_link_races += other.broken_link_races;
         self.layout_races += other.layout_races;
         self.site_races += other.site_races;
+        self.site_crash_races += other.site_crash_races;
         self.prompt_requests += other.prompt_requests;
         self.strict_keys += other.strict_keys;
         self.strict_linearized += other.strict_linearized;
@@ -155,7 +158,7 @@ impl fmt::Display for RecoveryStats {
             self.restart_races,
             self.broken_link_races,
             self.layout_races,
-            self.site_races,
+            self.site_races + self.site_crash_races,
             self.index_claims,
             self.indexes_repaired,
             self.prompt_requests,

@@ -30,7 +30,13 @@ fn fixed_seeds_violate_no_invariant_and_fire_every_fault() {
     assert!(stats.linearized > 1_000, "too few routed puts were checked for linearizability: {stats}");
     assert!(stats.prompt_requests > 5_000, "availability was checked too little: {stats}");
     assert!(stats.provisional_writes > 100, "too few writes at isolated nodes after a restart: {stats}");
-    let races = [stats.restart_races, stats.broken_link_races, stats.layout_races, stats.site_races];
+    let races = [
+        stats.restart_races,
+        stats.broken_link_races,
+        stats.layout_races,
+        stats.site_races,
+        stats.site_crash_races,
+    ];
     assert!(races.iter().all(|count| *count >= 3), "too few handovers were checked: {stats}");
     assert!(
         stats.index_claims > 5_000 && stats.indexes_repaired > 0,

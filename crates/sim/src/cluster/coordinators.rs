@@ -46,6 +46,10 @@ impl Cluster {
     /// Sets the property `coordinator` of `buckets`, each of which is a bucket type and a name.
     pub(crate) fn set_coordinator(&mut self, buckets: &[(&str, &str)], coordinator: CoordinatorScope) {
         let patch = PropertiesPatch { coordinator: Some(coordinator), ..PropertiesPatch::default() };
+        self.patch_buckets(buckets, &patch);
+    }
+
+    pub(super) fn patch_buckets(&mut self, buckets: &[(&str, &str)], patch: &PropertiesPatch) {
         let request = |(bucket_type, bucket): (&str, &str)| {
             let bucket = Some(Bytes::copy_from_slice(bucket.as_bytes()));
             let scope = Scope { bucket_type: bucket_type.to_owned(), bucket };

@@ -182,9 +182,10 @@ impl Cluster {
         self.clients_paused_until = self.now + PROVISIONAL_DELAY_US + 500_000;
     }
 
-    /// Crashes a node, and lets its peers notice that at once. It is then started again.
+    /// Crashes a node, drops its messages in flight, and lets its peers notice at once. It is then started again.
     pub(super) fn crash_and_disconnect(&mut self, node: usize) {
         self.kill(node);
+        self.queue.retain(|event| !matches!(event, Event::Arrive(packet) if packet.from == node));
         for other in (0..self.members()).filter(|other| *other != node) {
             self.schedule(0, Event::DetectDisconnect { between: (node, other) });
         }

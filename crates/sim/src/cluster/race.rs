@@ -13,7 +13,9 @@
 //! usually has quorums of two, which need not overlap, and its nodes can also crash between two operations.
 
 use bytes::Bytes;
-use gramme_api::{ClientGet, ClientPut, ClientRequest, CoordinatorScope, PlanChange, PlanCommand, Response};
+use gramme_api::{
+    ClientGet, ClientPut, ClientRequest, CoordinatorScope, PlanChange, PlanCommand, PropertiesPatch, Response,
+};
 use gramme_gossip::MemberState;
 use gramme_object::{
     Command, Content, DEFAULT_TYPE, ETag, Expiry, Key, MutationError, REDIS_TYPE, Reply, STRICT_TYPE,
@@ -393,8 +395,12 @@ impl Cluster {
         cluster.bootstrap_in_zones(zones);
         let scope =
             if rng.random_range(0..4) > 0 { CoordinatorScope::Zone } else { CoordinatorScope::Cluster };
-        cluster.set_coordinator(&[(REDIS_TYPE, BUCKET), (DEFAULT_TYPE, BUCKET)], scope);
         let site = zones.iter().filter(|zone| **zone == zones[0]).count();
+        let has_site_quorums = site == 2 && scope == CoordinatorScope::Zone && rng.random_range(0..4) > 0;
+        let quorum = has_site_quorums.then_some(Quorum::Count(2));
+        let patch =
+            PropertiesPatch { coordinator: Some(scope), r: quorum, w: quorum, ..PropertiesPatch::default() };
+        cluster.patch_buckets(&[(REDIS_TYPE, BUCKET), (DEFAULT_TYPE, BUCKET)], &patch);
         let link = LinkConfig { latency_us: log_uniform(&mut rng, 2_000..40_000), ..LinkConfig::default() };
         for near in 0..site {
             for far in site..zones.len() {
@@ -404,11 +410,9 @@ impl Cluster {
         let mut race = Race::new(rng);
         race.disturbance = Disturbance::SiteRestart(site);
         race.site_stage = SiteStage::Closing { node: 0, from: cluster.now + 10_000 };
-        if site == 2 && scope == CoordinatorScope::Zone && race.rng.random_range(0..4) > 0 {
-            race.quorum = Some(Quorum::Count(2));
-        }
+        race.quorum = quorum;
         match race.rng.random_range(0..6) {
-            0..2 if race.quorum.is_some() => {
+            0 | 5 if has_site_quorums => {
                 race.site_outage = SiteOutage::Crash;
                 cluster.max_downtime_us = CRASH_DOWNTIME_US;
             }
@@ -429,6 +433,7 @@ impl Cluster {
         self.recovery.broken_link_races += cluster.recovery.broken_link_races;
         self.recovery.layout_races += cluster.recovery.layout_races;
         self.recovery.site_races += cluster.recovery.site_races;
+        self.recovery.site_crash_races += cluster.recovery.site_crash_races;
         self.history.violations.append(&mut cluster.history.violations);
     }
 
@@ -576,7 +581,11 @@ impl Cluster {
                 self.recovery.restart_races += u64::from(self.nodes[node].run_id > 2);
             }
             Disturbance::SiteRestart(_) => {
-                self.recovery.site_races += u64::from(matches!(race.site_stage, SiteStage::Done));
+                let count = match race.site_outage {
+                    SiteOutage::Short | SiteOutage::Long => &mut self.recovery.site_races,
+                    SiteOutage::Crash => &mut self.recovery.site_crash_races,
+                };
+                *count += u64::from(matches!(race.site_stage, SiteStage::Done));
             }
             Disturbance::BrokenLink(..) => self.recovery.broken_link_races += 1,
             Disturbance::Layout => {
