@@ -218,7 +218,9 @@ impl<'a> DocTestRunner<'a> {
     fn check_steps(&mut self, commands: &[Step<'_>]) -> anyhow::Result<()> {
         let mut id_option = String::new();
         for Step { command, expected } in commands {
-            let printed = self.run_command(&command.replace("--id ID", &id_option))?;
+            let Outcome { printed, is_success } = self.execute(&command.replace("--id ID", &id_option))?;
+            // Any error message would match this output.
+            ensure!(is_success || expected[..] != ["…"], "$ {command}\n{printed}\nhas failed");
             if let Ok(id) = plan_id(&printed) {
                 id_option = format!("--id {id}");
             }
@@ -233,6 +235,10 @@ impl<'a> DocTestRunner<'a> {
 
     /// Runs a command and returns its output.
     pub(super) fn run_command(&mut self, command: &str) -> anyhow::Result<String> {
+        Ok(self.execute(command)?.printed)
+    }
+
+    fn execute(&mut self, command: &str) -> anyhow::Result<Outcome> {
         let directory = gramme().parent().context("the gramme binary has no parent directory")?;
         let path = std::env::var("PATH").unwrap_or_default();
         let shell = |command: &str| {
@@ -245,17 +251,23 @@ impl<'a> DocTestRunner<'a> {
         if let Some((name, value)) = command.strip_prefix("export ").and_then(|rest| rest.split_once('=')) {
             let printed = shell(&format!("printf %s {value}")).output()?;
             self.exported.push((name.to_owned(), String::from_utf8(printed.stdout)?));
-            return Ok(String::new());
+            return Ok(Outcome { printed: String::new(), is_success: printed.status.success() });
         }
         if let Some(command) = command.strip_suffix('&') {
             self.background.push(shell(&format!("exec {command}")).spawn()?);
-            return Ok(String::new());
+            return Ok(Outcome { printed: String::new(), is_success: true });
         }
         // If the test times out, its output ends with the command that did not finish.
         println!("$ {command}");
         let output = shell(&format!("exec 2>&1; {command}")).output()?;
-        Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+        let printed = String::from_utf8_lossy(&output.stdout).into_owned();
+        Ok(Outcome { printed, is_success: output.status.success() })
     }
+}
+
+struct Outcome {
+    printed: String,
+    is_success: bool,
 }
 
 fn matches(expected: &[&str], lines: &[&str]) -> bool {
