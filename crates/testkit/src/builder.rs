@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::fs;
 use std::io::{BufRead, BufReader};
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
@@ -31,6 +32,8 @@ pub struct Builder {
     pub(crate) settings: String,
     /// Additional environment variables of each node and command.
     pub(crate) environment: BTreeMap<String, String>,
+    /// The cores of each node that may not use all of them, as a list for `taskset`.
+    pub(crate) cores: BTreeMap<usize, String>,
     zones: Vec<String>,
     layout: Option<String>,
     quic_ports: Vec<u16>,
@@ -59,6 +62,7 @@ impl Builder {
             engine: None,
             settings: String::new(),
             environment: BTreeMap::new(),
+            cores: BTreeMap::new(),
             zones: Vec::new(),
             layout: None,
             quic_ports: Vec::new(),
@@ -90,6 +94,12 @@ impl Builder {
     /// Sets an environment variable for each node and command.
     pub fn variable(mut self, name: &str, value: &str) -> Self {
         self.environment.insert(name.to_owned(), value.to_owned());
+        self
+    }
+
+    /// Runs these nodes only on the cores in `list`, which has the format of `taskset --cpu-list`. Needs Linux.
+    pub fn cores(mut self, nodes: Range<usize>, list: &str) -> Self {
+        self.cores.extend(nodes.map(|at| (at, list.to_owned())));
         self
     }
 

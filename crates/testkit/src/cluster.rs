@@ -330,7 +330,12 @@ impl TestCluster {
         node.starts += 1;
         let worker_threads = 1 << ((at + node.starts) % 3);
         let is_configured = self.options.settings.contains("worker_threads");
-        let child = Command::new(program)
+        let mut command = Command::new(program);
+        if let Some(cores) = self.options.cores.get(&at) {
+            command = Command::new("taskset");
+            command.args(["--cpu-list", cores]).arg(program);
+        }
+        let child = command
             .args(["node", "--config", &text(&self.config(at))])
             .args(more)
             .envs((!is_configured).then(|| ("GRAMME_WORKER_THREADS", worker_threads.to_string())))

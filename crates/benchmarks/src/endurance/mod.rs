@@ -199,7 +199,7 @@ fn start_cluster(
             .variable("LD_PRELOAD", &format!("{} {}", text(&host.library), text(&shim.library)))
             .variable(SWITCH_ENV, &text(&shim.switch))
             .variable(MONOTONIC_ENV, "1"),
-        _ => TestCluster::builder(4).proxy().layout(sites::layout()?),
+        _ => sites::builder()?,
     };
     builder
         .binary(binary)

@@ -13,7 +13,7 @@ use anyhow::{Context, ensure};
 use gramme_testkit::programs::text;
 use gramme_testkit::proxy::{Link, LinkConditions};
 use gramme_testkit::redis::{concurrently, receive};
-use gramme_testkit::{TestCluster, wait_up_to};
+use gramme_testkit::{Builder, TestCluster, wait_up_to};
 use parking_lot::Mutex;
 use xtask::run::root;
 
@@ -56,8 +56,21 @@ const EVENTS: [(SiteEvent, &str, u32); 7] = [
     (SiteEvent::Destroy, "Site destroyed and rebuilt", 4),
 ];
 
+/// Returns the options of the cluster.
+///
+/// Real sites share no machine, so one site gets the even cores and the other the odd ones. Otherwise, a site that is being
+/// rebuilt, and has no clients to protect, would take the CPU time that the other site's clients need.
+pub(super) fn builder() -> anyhow::Result<Builder> {
+    ensure!(std::thread::available_parallelism()?.get() >= 2, "two sites need at least two cores");
+    Ok(TestCluster::builder(NODES[SOUTH].end)
+        .cores(NODES[NORTH].clone(), "0-1023:2")
+        .cores(NODES[SOUTH].clone(), "1-1023:2")
+        .proxy()
+        .layout(layout()?))
+}
+
 /// Returns the layout file in the guide.
-pub(super) fn layout() -> anyhow::Result<String> {
+fn layout() -> anyhow::Result<String> {
     let guide = std::fs::read_to_string(root().join("docs/multiple-data-centers.md"))?;
     let mut files = guide.split("```").filter_map(|block| block.strip_prefix("toml\n"));
     Ok(files.find(|file| file.contains("[members]")).context("the guide has no layout file")?.to_owned())
