@@ -45,9 +45,7 @@ const MAX_WINDOW_BYTES: usize = 2 << 20;
 const BASE_WINDOW_ROWS: usize = 64;
 /// The initial window for a peer that is so far away that its target delay exceeds this variation.
 const FAR_BASE_WINDOW_ROWS: usize = 16;
-/// The window to which queueing can reduce that, while the delivery keeps pace with a listing.
-const FAR_MIN_WINDOW_ROWS: usize = 4;
-/// The network's round trip from which those apply, in microseconds.
+/// The network's round trip from which that applies, in microseconds.
 const FAR_ROUND_TRIP_US: u64 = 40_000;
 /// The time for which a row may queue, or an eighth of the fastest reply if that is longer, in microseconds.
 const TARGET_DELAY_US: u64 = 2_000;
@@ -225,7 +223,7 @@ impl CatchUp {
                 // The next silence needs a probe before it ends the delivery.
                 delivery.probe_after_us = delivery.probe_after_us.min(RESPONSE_TIMEOUT_US / 2);
                 delivery.pace.advance(cx, row.hashed_key.hash, delivery.round_trip_us);
-                delivery.adapt_window(cx.now.monotonic, sent_at);
+                delivery.adapt_window(cx.now.monotonic.since(sent_at));
             }
             // These errors may affect only this key or its partition.
             Some(
@@ -327,9 +325,8 @@ impl Backlog {
         if delivery.next_tick_at <= now {
             delivery.next_tick_at = now + NOTICE_INTERVAL_US;
             delivery.retry_unanswered(local, peer);
-            let min_rows = delivery.min_window_rows(now);
-            if delivery.window_rows < min_rows {
-                delivery.window_rows = min_rows.min(delivery.window_rows + base_rows / 2);
+            if delivery.window_rows < base_rows {
+                delivery.window_rows = base_rows.min(delivery.window_rows + base_rows / 2);
             }
             if delivery.has_work() && !delivery.pace.is_behind(now) {
                 send_notice(local.cx, peer, peer);
@@ -373,23 +370,14 @@ impl Delivery {
         local.store.scan(local.cx, ScanRange::Keys(keys), None, ScanWaiter::CatchUp(number, peer));
     }
 
-    /// Returns the window below which queueing does not reduce it.
-    fn min_window_rows(&self, now: Instant) -> usize {
-        if self.round_trip_us >= FAR_ROUND_TRIP_US && self.pace.has_slack(now) {
-            return FAR_MIN_WINDOW_ROWS;
-        }
-        base_window_rows(self.round_trip_us)
-    }
-
-    /// Changes the window by one row, after the peer has stored a row that was sent at `sent_at`.
-    fn adapt_window(&mut self, now: Instant, sent_at: Instant) {
-        let elapsed_us = now.since(sent_at);
+    /// Changes the window by one row, after the peer has stored a row in `elapsed_us`.
+    fn adapt_window(&mut self, elapsed_us: u64) {
         let fastest_us = self.fastest_reply_us.unwrap_or(elapsed_us).min(elapsed_us);
         self.fastest_reply_us = Some(fastest_us);
-        let min_rows = self.min_window_rows(now);
+        let base_rows = base_window_rows(self.round_trip_us);
         if elapsed_us - fastest_us > TARGET_DELAY_US.max(fastest_us / 8) {
-            self.window_rows -= usize::from(self.window_rows > min_rows);
-        } else if self.window_rows >= min_rows && self.in_flight.len() >= self.window_rows / 2 {
+            self.window_rows -= usize::from(self.window_rows > base_rows);
+        } else if self.window_rows >= base_rows && self.in_flight.len() >= self.window_rows / 2 {
             // A window that is not used says nothing about the peer, and would allow a burst later.
             self.window_rows = MAX_WINDOW_ROWS.min(self.window_rows + 1);
         }

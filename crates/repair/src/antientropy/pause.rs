@@ -67,11 +67,6 @@ impl Pace {
         self.behind_at <= now
     }
 
-    /// Returns `true` if the delivery has used less than half of the time by which it may fall behind.
-    pub(super) fn has_slack(&self, now: Instant) -> bool {
-        now + GRACE_US / 2 < self.behind_at
-    }
-
     pub(super) fn advance(&mut self, cx: &StepContext, hash: KeyHash, round_trip_us: u64) {
         let Some(distance) = hash.0.checked_sub(self.position) else { return };
         let shard_bits = u64::BITS - u32::from(cx.shard_range.depth);

@@ -297,17 +297,14 @@ fn set_round_trip(harness: &mut Harness, micros: u64) {
 #[test]
 fn window_grows_only_while_rows_do_not_queue() {
     // A near owner replies so late because of its disk.
-    for (round_trip_us, window, is_far) in [(0, WINDOW, false), (30_000, WINDOW, false), (79_000, 16, true)] {
+    for (round_trip_us, window) in [(0, WINDOW), (30_000, WINDOW), (79_000, 16)] {
         let mut harness = with_missed_writes(LIMITS);
         set_round_trip(&mut harness, round_trip_us);
         reconnect(&mut harness);
         let repairs = harness.sent.iter().filter(|(.., message)| message.name() == "Repair");
         let ids: Vec<_> = repairs.map(|(_, id, _)| *id).collect();
         // The time between the replies, and the window after each.
-        let mut replies = vec![(80_000, 1), (0, 2), (10_000, 3), (1, 2), (0, 1), (0, 0)];
-        if !is_far {
-            replies.push((0, 0));
-        }
+        let replies = [(80_000, 1), (0, 2), (10_000, 3), (1, 2), (0, 1), (0, 0), (0, 0)];
         let mut sent = window;
         for (answered, (delay_us, growth)) in replies.into_iter().enumerate() {
             harness.now += delay_us;
@@ -316,23 +313,6 @@ fn window_grows_only_while_rows_do_not_queue() {
             assert_eq!(recipients(&harness, "Repair").len(), sent, "{round_trip_us} us");
         }
     }
-}
-
-#[test]
-fn window_of_busy_far_owner_shrinks_until_delivery_falls_behind() {
-    let mut harness = with_missed_writes(LIMITS);
-    set_round_trip(&mut harness, 79_000);
-    reconnect(&mut harness);
-    let mut in_flight = Vec::new();
-    for answered in 0..35 {
-        let mut repairs = harness.sent.iter().filter(|(.., message)| message.name() == "Repair");
-        let (_, id, _) = *repairs.nth(answered).expect("a row in flight");
-        harness.now += SECOND / 5;
-        harness.acknowledge(C, id, ReplicaStatus::DoneSynced);
-        in_flight.push(recipients(&harness, "Repair").len() - answered - 1);
-    }
-    assert_eq!(in_flight[15..24], [4; 9]);
-    assert_eq!(in_flight.last(), Some(&16));
 }
 
 #[test]
