@@ -27,7 +27,7 @@ use gramme_ring::KeyHash;
 use gramme_step::{IndexPage, IndexRead, IndexRow, Input, LoadFailed, ScanPage, ScanRange};
 use gramme_storage::{IndexRange, Range, ReadError, RowKey, Store};
 use gramme_wire::peer::Priority;
-use parking_lot::{Condvar, Mutex, MutexGuard};
+use parking_lot::Mutex;
 use rustix::time::{ClockId, clock_gettime};
 use tokio::sync::Notify;
 
@@ -116,10 +116,10 @@ impl BackgroundShare {
 /// The job queues of the reader pool.
 #[derive(Debug, Default)]
 struct Queues {
-    foreground: ReadQueue,
-    background: ReadQueue,
+    foreground: ReadQueue<VecDeque<ReadBatch>>,
+    background: ReadQueue<VecDeque<ReadBatch>>,
     share: Arc<BackgroundShare>,
-    indexes: IndexQueue,
+    indexes: ReadQueue<Turns<ReadBatch>>,
 }
 
 impl Queues {
@@ -130,29 +130,42 @@ impl Queues {
     }
 }
 
-/// A queue whose reads start in order.
+/// A queue of reads, which start in the order `O`.
 ///
 /// It uses the locks of the standard library, whose waiting threads do not yield. Each yield gives up a time slice, so on a busy
 /// machine, reads would wait for many milliseconds. A fair lock could also be handed to a background thread that is not running.
 #[derive(Debug, Default)]
-struct ReadQueue {
-    state: std::sync::Mutex<QueuedReads>,
+struct ReadQueue<O> {
+    state: std::sync::Mutex<QueuedReads<O>>,
     changed: std::sync::Condvar,
 }
 
 #[derive(Debug, Default)]
-struct QueuedReads {
-    batches: VecDeque<ReadBatch>,
+struct QueuedReads<O> {
+    order: O,
     is_closed: bool,
 }
 
-impl ReadQueue {
-    fn lock(&self) -> std::sync::MutexGuard<'_, QueuedReads> {
+/// The order in which queued reads start.
+trait Order {
+    type Read;
+    /// Identifies a running read.
+    type Ticket;
+
+    /// Removes and returns the next read that may run.
+    fn start(&mut self) -> Option<(Self::Ticket, Self::Read)>;
+
+    fn finish(&mut self, ticket: Self::Ticket);
+}
+
+impl<O: Order<Read = ReadBatch>> ReadQueue<O> {
+    fn lock(&self) -> std::sync::MutexGuard<'_, QueuedReads<O>> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn push(&self, batch: ReadBatch) {
-        self.lock().batches.push_back(batch);
+    /// Calls `add`, which queues one batch, and wakes a thread for it.
+    fn push(&self, add: impl FnOnce(&mut O)) {
+        add(&mut self.lock().order);
         self.changed.notify_one();
     }
 
@@ -160,10 +173,11 @@ impl ReadQueue {
     fn serve(&self, store: &Store, sizer: &BatchSizer) {
         let mut queued = self.lock();
         while !queued.is_closed {
-            if let Some(batch) = queued.batches.pop_front() {
+            if let Some((ticket, batch)) = queued.order.start() {
                 drop(queued);
                 batch.run(store, sizer);
                 queued = self.lock();
+                queued.order.finish(ticket);
             } else {
                 queued = self.changed.wait(queued).unwrap_or_else(PoisonError::into_inner);
             }
@@ -176,20 +190,24 @@ impl ReadQueue {
     }
 }
 
-/// A queue in which the builds of indexes take turns.
-#[derive(Debug, Default)]
-struct IndexQueue {
-    state: Mutex<Turns<ReadBatch>>,
-    changed: Condvar,
+impl Order for VecDeque<ReadBatch> {
+    type Read = ReadBatch;
+    type Ticket = ();
+
+    fn start(&mut self) -> Option<((), ReadBatch)> {
+        Some(((), self.pop_front()?))
+    }
+
+    fn finish(&mut self, (): ()) {}
 }
 
+/// An order in which the builds of indexes take turns.
 #[derive(Debug)]
 struct Turns<T> {
     /// The builds with queued reads, in the order of their next turns.
     waiting: VecDeque<WaitingBuild<T>>,
     /// The build of each running read.
     running: Vec<u64>,
-    is_closed: bool,
 }
 
 #[derive(Debug)]
@@ -200,7 +218,7 @@ struct WaitingBuild<T> {
 
 impl<T> Default for Turns<T> {
     fn default() -> Self {
-        Self { waiting: VecDeque::new(), running: Vec::new(), is_closed: false }
+        Self { waiting: VecDeque::new(), running: Vec::new() }
     }
 }
 
@@ -211,8 +229,13 @@ impl<T> Turns<T> {
             None => self.waiting.push_back(WaitingBuild { build, reads: [read].into() }),
         }
     }
+}
 
-    /// Returns the next read that may run, with the build to pass to [`Self::finish`].
+impl<T> Order for Turns<T> {
+    type Read = T;
+    /// The read's build.
+    type Ticket = u64;
+
     fn start(&mut self) -> Option<(u64, T)> {
         // The last thread is reserved for an index that has none.
         let limit = if self.running.len() + 1 < INDEX_READER_THREADS { MAX_THREADS_PER_INDEX } else { 1 };
@@ -231,32 +254,6 @@ impl<T> Turns<T> {
         if let Some(position) = self.running.iter().position(|running| *running == build) {
             self.running.swap_remove(position);
         }
-    }
-}
-
-impl IndexQueue {
-    fn lock(&self) -> MutexGuard<'_, Turns<ReadBatch>> {
-        self.state.lock()
-    }
-
-    /// Runs reads until the queue is closed.
-    fn serve(&self, store: &Store, sizer: &BatchSizer) {
-        let mut turns = self.lock();
-        while !turns.is_closed {
-            if let Some((build, batch)) = turns.start() {
-                drop(turns);
-                batch.run(store, sizer);
-                turns = self.lock();
-                turns.finish(build);
-            } else {
-                self.changed.wait(&mut turns);
-            }
-        }
-    }
-
-    fn close(&self) {
-        self.lock().is_closed = true;
-        self.changed.notify_all();
     }
 }
 
@@ -404,10 +401,8 @@ impl ReadHandle {
         let Some(Queues { indexes, .. }) = self.queues.as_deref() else {
             return self.submit(jobs, Priority::Foreground);
         };
-        indexes
-            .lock()
-            .push(build, ReadBatch { jobs, results: Arc::clone(&self.results), charge: Charge::None });
-        indexes.changed.notify_one();
+        let batch = ReadBatch { jobs, results: Arc::clone(&self.results), charge: Charge::None };
+        indexes.push(|turns| turns.push(build, batch));
     }
 
     /// Submits all of `loads` in batches, and leaves it empty.
@@ -429,7 +424,8 @@ impl ReadHandle {
             }
             Priority::Background => (&queues.background, Charge::CpuTime(Arc::clone(&queues.share))),
         };
-        queue.push(ReadBatch { jobs, results: Arc::clone(&self.results), charge });
+        let batch = ReadBatch { jobs, results: Arc::clone(&self.results), charge };
+        queue.push(|batches| batches.push_back(batch));
     }
 
     /// Waits until the results of this worker's background disk reads are available.
@@ -674,6 +670,28 @@ mod tests {
     }
 
     #[test]
+    fn waiting_is_charged_only_on_ordinary_readers() {
+        const TIME: Duration = Duration::from_millis(20);
+        let charged = |charge: fn(Arc<BackgroundShare>) -> Charge, work: fn()| {
+            let share = Arc::new(BackgroundShare {
+                // No time passes for this share during the test.
+                started_at: Instant::now() + Duration::from_secs(3_600),
+                ..BackgroundShare::default()
+            });
+            charge(Arc::clone(&share)).measure(work);
+            Duration::from_micros(share.covered_until_us.load(Ordering::Relaxed) / BACKGROUND_SHARE_DIVISOR)
+        };
+        let wait = || std::thread::sleep(TIME);
+        let compute = || {
+            let end = thread_cpu_time() + TIME;
+            while thread_cpu_time() < end {}
+        };
+        assert!(charged(Charge::Elapsed, wait) >= TIME);
+        assert!(charged(Charge::CpuTime, wait) < TIME);
+        assert!(charged(Charge::CpuTime, compute) >= TIME);
+    }
+
+    #[test]
     fn scan_does_not_start_after_its_timeout() {
         let directory = tempfile::tempdir().expect("a directory");
         let store = open_store(&directory);
@@ -688,7 +706,7 @@ mod tests {
     fn loads_are_batched_while_reads_are_fast_and_have_own_queue() {
         let directory = tempfile::tempdir().expect("a directory");
         let store = open_store(&directory);
-        let take = |queue: &ReadQueue| std::mem::take(&mut queue.lock().batches);
+        let take = |queue: &ReadQueue<VecDeque<ReadBatch>>| std::mem::take(&mut queue.lock().order);
         // No time passes for this share during the test.
         let started_at = Instant::now() + Duration::from_secs(3_600);
         let share = Arc::new(BackgroundShare { started_at, ..BackgroundShare::default() });
@@ -740,6 +758,6 @@ mod tests {
                 .is_some_and(|batch| matches!(batch.charge, Charge::CpuTime(_)))
         );
         assert!(share.is_due(started_at + Duration::from_secs(3)));
-        assert_eq!(queues.indexes.lock().waiting.len(), 1);
+        assert_eq!(queues.indexes.lock().order.waiting.len(), 1);
     }
 }
