@@ -319,6 +319,23 @@ mod tests {
     }
 
     #[test]
+    fn failure_to_read_lag_is_not_reported_as_lag() {
+        let address = Address::new("redis://127.0.0.1:1");
+        let server = Server {
+            name: String::new(),
+            clients: vec![address.client(&address.urls[0]).expect("a valid URL")],
+            run_id: None,
+            limits: None,
+            has_absolute_expiry: true,
+            has_field_expiry: false,
+            clock_lead_ms: (0, 0),
+        };
+        let observation = Observation(vec![Some(State::new("gramme_version:1".to_owned()))]);
+        let doubt = server.wait_for_replication(&observation).expect("a doubt");
+        assert!(doubt.starts_with("127.0.0.1:1: cannot read its replication lag: "), "{doubt}");
+    }
+
+    #[test]
     fn url_selects_database_only_if_it_has_path() {
         let databases = ["redis://h", "redis://h/", "redis://h/0"].map(|url| Address::new(url).database());
         assert_eq!(databases, [None, None, Some(0)]);
