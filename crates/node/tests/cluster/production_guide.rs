@@ -9,6 +9,7 @@ use std::fs;
 use std::path::Path;
 
 use anyhow::{Context, ensure};
+use gramme_admin::status::NodeState;
 use gramme_testkit::ports::free_port;
 use gramme_testkit::proxy::PathFaults;
 use gramme_testkit::redis::RawClient;
@@ -96,8 +97,36 @@ fn isolated_site_of_three_nodes_serves_keys_without_one_node() -> anyhow::Result
         clients[0].expect(&format!("INCR count:{key}\nSET name:{key} a"), ":2|+OK|")?;
         clients[1].expect(&format!("INCR count:{key}\nEXISTS name:{key}"), ":3|:1|")?;
     }
-    both_sites.expect("SET name b", "-")?;
+    both_sites.expect("SET name b", "-UNAVAILABLE too few replicas acknowledged in time: 3 required")?;
     cluster.http(0).get("/readyz")?.assert_status(503).map(drop)
+}
+
+#[test]
+fn other_node_of_site_continues_counters_after_crash() -> anyhow::Result<()> {
+    supervise!();
+    const KEYS: usize = 20;
+    let guide = fs::read_to_string(root().join("docs/multiple-data-centers.md"))?;
+    let layout = code_blocks(&guide, "```toml\n").nth(1).context("the guide has no layout file")?;
+    let mut cluster = TestCluster::builder(4).layout(layout.to_owned()).proxy().start()?;
+    cluster.run(&["status", "--wait"])?;
+    // The other site is a read quorum, and has none of the increments.
+    cluster.separate(&[2, 3], PathFaults { is_blocked: true, ..PathFaults::default() });
+    cluster.http(0).wait_until_peers_down(2)?;
+    let mut clients = [RawClient::connect(cluster.redis(0))?, RawClient::connect(cluster.redis(1))?];
+    for key in 0..KEYS {
+        clients[0].expect(&format!("INCR count:{key}"), ":1|")?;
+        clients[1].expect(&format!("INCR count:{key}"), ":2|")?;
+    }
+
+    cluster.kill(0)?;
+    cluster.proxy().heal();
+    cluster.http(1).wait_for_status("only the crashed node is down", |status| {
+        status.nodes.iter().all(|node| (node.state == NodeState::Alive) == (node.name != "n1"))
+    })?;
+    for key in 0..KEYS {
+        clients[1].expect(&format!("INCR count:{key}"), ":3|")?;
+    }
+    Ok(())
 }
 
 fn run_guide(guide: &str, names: &[&'static str]) -> anyhow::Result<()> {
