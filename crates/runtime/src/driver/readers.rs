@@ -155,29 +155,32 @@ trait Order {
     /// Removes and returns the next read that may run.
     fn start(&mut self) -> Option<(Self::Ticket, Self::Read)>;
 
-    fn finish(&mut self, ticket: Self::Ticket);
+    /// Ends a running read. Returns `true` if that may allow two others to start.
+    fn finish(&mut self, ticket: Self::Ticket) -> bool;
 }
 
-impl<O: Order<Read = ReadBatch>> ReadQueue<O> {
+impl<O: Order> ReadQueue<O> {
     fn lock(&self) -> std::sync::MutexGuard<'_, QueuedReads<O>> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Calls `add`, which queues one batch, and wakes a thread for it.
+    /// Calls `add`, which queues one read, and wakes a thread for it.
     fn push(&self, add: impl FnOnce(&mut O)) {
         add(&mut self.lock().order);
         self.changed.notify_one();
     }
 
-    /// Runs reads until the queue is closed.
-    fn serve(&self, store: &Store, sizer: &BatchSizer) {
+    /// Passes reads to `run` until the queue is closed.
+    fn serve(&self, run: impl Fn(O::Read)) {
         let mut queued = self.lock();
         while !queued.is_closed {
-            if let Some((ticket, batch)) = queued.order.start() {
+            if let Some((ticket, read)) = queued.order.start() {
                 drop(queued);
-                batch.run(store, sizer);
+                run(read);
                 queued = self.lock();
-                queued.order.finish(ticket);
+                if queued.order.finish(ticket) {
+                    self.changed.notify_one();
+                }
             } else {
                 queued = self.changed.wait(queued).unwrap_or_else(PoisonError::into_inner);
             }
@@ -198,7 +201,9 @@ impl Order for VecDeque<ReadBatch> {
         Some(((), self.pop_front()?))
     }
 
-    fn finish(&mut self, (): ()) {}
+    fn finish(&mut self, (): ()) -> bool {
+        false
+    }
 }
 
 /// An order in which the builds of indexes take turns.
@@ -250,10 +255,12 @@ impl<T> Order for Turns<T> {
         Some((build, read))
     }
 
-    fn finish(&mut self, build: u64) {
+    fn finish(&mut self, build: u64) -> bool {
         if let Some(position) = self.running.iter().position(|running| *running == build) {
             self.running.swap_remove(position);
         }
+        // This build may now use the reserved thread, and another one may get a second thread.
+        self.waiting.len() > 1
     }
 }
 
@@ -335,7 +342,7 @@ impl ReaderPool {
             let sizer = Arc::clone(sizer);
             let queues = Arc::clone(&self.queues);
             let thread = std::thread::Builder::new().name(format!("index-reader-{number}"));
-            self.threads.push(thread.spawn(move || queues.indexes.serve(&store, &sizer))?);
+            self.threads.push(thread.spawn(move || queues.indexes.serve(|batch| batch.run(&store, &sizer)))?);
         }
         Ok(())
     }
@@ -352,10 +359,10 @@ impl ReaderPool {
             let queues = Arc::clone(&self.queues);
             let sizer = Arc::clone(sizer);
             let work = move || match priority {
-                Priority::Foreground => queues.foreground.serve(&store, &sizer),
+                Priority::Foreground => queues.foreground.serve(|batch| batch.run(&store, &sizer)),
                 Priority::Background => {
                     run_only_on_idle_cores();
-                    queues.background.serve(&store, &sizer);
+                    queues.background.serve(|batch| batch.run(&store, &sizer));
                 }
             };
             let name = match priority {
@@ -609,6 +616,8 @@ fn scan_page(
 
 #[cfg(test)]
 mod tests {
+    use std::sync::mpsc;
+
     use gramme_ring::PartitionId;
     use gramme_storage::{EngineKind, Hooks, Options};
 
@@ -634,6 +643,41 @@ mod tests {
         assert_eq!(turns.start(), None);
         turns.finish(1);
         assert_eq!(turns.start(), Some((1, 2)));
+    }
+
+    #[test]
+    fn end_of_one_index_read_can_start_two() {
+        const TIMEOUT: Duration = Duration::from_secs(30);
+        let queue = ReadQueue::<Turns<mpsc::Receiver<()>>>::default();
+        let (started, starts) = mpsc::channel();
+        let run = |end: mpsc::Receiver<()>| {
+            started.send(()).expect("the test is running");
+            let _ = end.recv();
+        };
+        let start_count = std::thread::scope(|scope| {
+            for _ in 0..INDEX_READER_THREADS {
+                scope.spawn(|| queue.serve(run));
+            }
+            // Each read runs until its sender is dropped.
+            let mut ends = Vec::new();
+            for build in [1, 2, 3] {
+                let (end, read) = mpsc::channel();
+                ends.push(end);
+                queue.push(|turns| turns.push(build, read));
+                starts.recv().expect("a read starts");
+            }
+            // These cannot start yet. They are added without a wake-up, as if the idle thread had already seen them.
+            for build in [1, 3] {
+                let (end, read) = mpsc::channel();
+                ends.push(end);
+                queue.lock().order.push(build, read);
+            }
+            ends.remove(2);
+            let start_count = (0..2).filter(|_| starts.recv_timeout(TIMEOUT).is_ok()).count();
+            queue.close();
+            start_count
+        });
+        assert_eq!(start_count, 2);
     }
 
     #[cfg(target_os = "linux")]
