@@ -22,6 +22,8 @@ use crate::key::Kind;
 use crate::server::Server;
 use crate::state::{Database, Role, State};
 
+/// The time for which a migration waits until the members of a cluster have each other's writes.
+const MAX_REPLICATION_WAIT: Duration = Duration::from_secs(5);
 /// The number of threads that copy keys. They mostly wait for the servers.
 const THREADS: usize = 12;
 /// The number of keys that one `SCAN` asks for.
@@ -171,7 +173,7 @@ impl<'a> Migration<'a> {
         let mut doubts: Vec<String> =
             servers.into_iter().filter_map(|(server, before, role)| server.doubt(before, role)).collect();
         if doubts.is_empty() {
-            doubts.extend(source.wait_for_replication(&of_source));
+            doubts.extend(source.wait_for_replication(&of_source, MAX_REPLICATION_WAIT));
         }
         ensure!(doubts.is_empty(), "the copy could be incomplete: {}. {DOUBT_ADVICE}", doubts.join(". "));
         let mut summary = self.copy(&selected, out)?;

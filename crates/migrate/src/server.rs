@@ -20,8 +20,6 @@ use crate::state::{Role, State};
 const CLOCK_TOLERANCE_MS: i64 = 100;
 /// The key that is read to test whether a server has a command.
 const PROBE_KEY: &str = "gramme:probe";
-/// The time for which a migration waits until the members of a cluster have each other's writes.
-const MAX_REPLICATION_WAIT: Duration = Duration::from_secs(5);
 const REPLICATION_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The location and credentials of a Redis server or a Gramme cluster.
@@ -214,10 +212,14 @@ impl Server {
     }
 
     /// Waits until all members of a cluster have the writes that the observed nodes accepted before this call. Returns a
-    /// doubt if that takes too long.
+    /// doubt if that takes longer than `timeout`.
     ///
     /// A copy reads with the quorums of each database, which need not overlap those of the writes.
-    pub(crate) fn wait_for_replication(&self, observation: &Observation) -> Option<String> {
+    pub(crate) fn wait_for_replication(
+        &self,
+        observation: &Observation,
+        timeout: Duration,
+    ) -> Option<String> {
         let started_at = Instant::now();
         let is_replicated = |client: &Connector| -> RedisResult<bool> {
             let elapsed = started_at.elapsed();
@@ -233,7 +235,7 @@ impl Server {
                     }
                     Err(error) => format!("cannot read its replication lag: {error}"),
                 };
-                if started_at.elapsed() >= MAX_REPLICATION_WAIT {
+                if started_at.elapsed() >= timeout {
                     return Some(format!("{}: {doubt}", client.name()));
                 }
                 std::thread::sleep(REPLICATION_POLL_INTERVAL);
@@ -331,7 +333,7 @@ mod tests {
             clock_lead_ms: (0, 0),
         };
         let observation = Observation(vec![Some(State::new("gramme_version:1".to_owned()))]);
-        let doubt = server.wait_for_replication(&observation).expect("a doubt");
+        let doubt = server.wait_for_replication(&observation, Duration::ZERO).expect("a doubt");
         assert!(doubt.starts_with("127.0.0.1:1: cannot read its replication lag: "), "{doubt}");
     }
 
