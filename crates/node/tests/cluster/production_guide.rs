@@ -109,7 +109,7 @@ fn other_node_of_site_continues_counters_after_crash() -> anyhow::Result<()> {
     let layout = code_blocks(&guide, "```toml\n").nth(1).context("the guide has no layout file")?;
     let mut cluster = TestCluster::builder(4).layout(layout.to_owned()).proxy().start()?;
     cluster.run(&["status", "--wait"])?;
-    // The other site is a read quorum, and has none of the increments.
+    // Only the two nodes of the north store the increments.
     cluster.separate(&[2, 3], PathFaults { is_blocked: true, ..PathFaults::default() });
     cluster.http(0).wait_until_peers_down(2)?;
     let mut clients = [RawClient::connect(cluster.redis(0))?, RawClient::connect(cluster.redis(1))?];
@@ -119,6 +119,7 @@ fn other_node_of_site_continues_counters_after_crash() -> anyhow::Result<()> {
     }
 
     cluster.kill(0)?;
+    cluster.http(1).wait_until_peers_down(3)?;
     cluster.proxy().heal();
     cluster.http(1).wait_for_status("only the crashed node is down", |status| {
         status.nodes.iter().all(|node| (node.state == NodeState::Alive) == (node.name != "n1"))
