@@ -97,9 +97,10 @@ impl Builder {
         self
     }
 
-    /// Runs these nodes only on the cores in `list`, which has the format of `taskset --cpu-list`. Needs Linux.
-    pub fn cores(mut self, nodes: Range<usize>, list: &str) -> Self {
-        self.cores.extend(nodes.map(|at| (at, list.to_owned())));
+    /// Runs these nodes only on the cores with these numbers. Needs `taskset`.
+    pub fn cores(mut self, nodes: Range<usize>, cores: &[usize]) -> Self {
+        let list = cores.iter().map(usize::to_string).collect::<Vec<_>>().join(",");
+        self.cores.extend(nodes.map(|at| (at, list.clone())));
         self
     }
 

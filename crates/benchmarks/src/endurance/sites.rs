@@ -58,15 +58,28 @@ const EVENTS: [(SiteEvent, &str, u32); 7] = [
 
 /// Returns the options of the cluster.
 ///
-/// Real sites share no machine, so one site gets the even cores and the other the odd ones. Otherwise, a site that is being
-/// rebuilt, and has no clients to protect, would take the CPU time that the other site's clients need.
+/// Real sites share no machine, so each gets half of the cores. Otherwise, a site that is being rebuilt, and has no clients to
+/// protect, would take the CPU time that the other site's clients need.
 pub(super) fn builder() -> anyhow::Result<Builder> {
-    ensure!(std::thread::available_parallelism()?.get() >= 2, "two sites need at least two cores");
+    let cores = allowed_cores().context("cannot determine the cores that this process may use")?;
+    ensure!(cores.len() >= 2, "two sites need at least two cores");
+    let (north, south) = cores.split_at(cores.len() / 2);
     Ok(TestCluster::builder(NODES[SOUTH].end)
-        .cores(NODES[NORTH].clone(), "0-1023:2")
-        .cores(NODES[SOUTH].clone(), "1-1023:2")
+        .cores(NODES[NORTH].clone(), north)
+        .cores(NODES[SOUTH].clone(), south)
         .proxy()
         .layout(layout()?))
+}
+
+fn allowed_cores() -> anyhow::Result<Vec<usize>> {
+    let status = std::fs::read_to_string("/proc/self/status")?;
+    let list = status.lines().find_map(|line| line.strip_prefix("Cpus_allowed_list:"));
+    let mut cores = Vec::new();
+    for range in list.context("/proc/self/status has no Cpus_allowed_list")?.trim().split(',') {
+        let (first, last) = range.split_once('-').unwrap_or((range, range));
+        cores.extend(first.parse::<usize>()?..=last.parse()?);
+    }
+    Ok(cores)
 }
 
 /// Returns the layout file in the guide.
