@@ -172,7 +172,9 @@ impl MainWorker {
             return;
         }
         if !self.targets.contains_key(&node) {
-            let target = watch::Sender::new(Target::default());
+            // A new node may connect before gossip has brought its address.
+            let is_connected = self.peers.connection(node).is_some();
+            let target = watch::Sender::new(Target { is_connected, ..Target::default() });
             if let Some(manager) = &mut self.connection_manager {
                 manager.keep_connected(node, &target);
             }
@@ -309,6 +311,9 @@ impl MainWorker {
 
     fn housekeeping(&mut self) {
         self.resolve_duplicate_connections();
+        for (node, target) in &self.targets {
+            debug_assert_eq!(target.borrow().is_connected, self.peers.connection(*node).is_some());
+        }
         self.publish();
         self.prune_removed_nodes();
         let peers = &self.worker.peer_snapshot;

@@ -16,8 +16,9 @@ use bytes::Bytes;
 use futures_util::FutureExt;
 use gramme_api::{Access, ClientGet, ClientPut, ClientRequest, Response, Role};
 use gramme_base::ClusterVersion;
-use gramme_config::bootstrap::{NodeSpec, bootstrap};
+use gramme_config::bootstrap::{Identity, NodeSpec, bootstrap, create_node_dir, write_node_files};
 use gramme_config::config::Config;
+use gramme_config::ring_file::RingFile;
 use gramme_index::{IndexName, Query};
 use gramme_object::{Command, Content, Expiry, Key, WriteOp};
 use gramme_quorum::{GetOptions, PutError, PutOptions, Quorum};
@@ -63,15 +64,23 @@ fn address(node: u8) -> SocketAddr {
     ([10, 0, 0, node], 4_000).into()
 }
 
-/// Bootstraps a three-node cluster in a temporary directory, without starting the nodes.
-fn bootstrap_cluster() -> tempfile::TempDir {
-    let directory = tempfile::tempdir().expect("a directory");
-    let spec = |node: u8| NodeSpec {
+fn spec(node: u8) -> NodeSpec {
+    NodeSpec {
         name: format!("n{node}"),
         http: ([127, 0, 0, 1], 1).into(),
         redis: ([127, 0, 0, 1], 2).into(),
         quic: address(node),
-    };
+    }
+}
+
+fn load_ca(directory: &Path) -> CertificateAuthority {
+    let read = |name: &str| std::fs::read_to_string(directory.join(name)).expect("a file");
+    CertificateAuthority::load("test", read("ca.pem"), read("n1/ca.key")).expect("the cluster's CA")
+}
+
+/// Bootstraps a three-node cluster in a temporary directory, without starting the nodes.
+fn bootstrap_cluster() -> tempfile::TempDir {
+    let directory = tempfile::tempdir().expect("a directory");
     let zones = vec![String::new(); 3];
     bootstrap(directory.path(), "test", &[spec(1), spec(2), spec(3)], &zones, 3, EngineKind::Memory)
         .expect("a cluster");
@@ -371,6 +380,43 @@ async fn simultaneous_connect_is_not_identity_conflict() {
     cluster.stop().await;
 }
 
+/// Checks that a member does not dial a new node that has connected before the member learned its address.
+///
+/// Each further connection would make both nodes treat the other as a replica that has missed writes.
+#[tokio::test(start_paused = true)]
+async fn new_node_is_not_dialed_while_connected() {
+    let directory = bootstrap_cluster();
+    let mut cluster = Cluster::start(directory.path(), 8).await;
+    let ca = load_ca(directory.path());
+    let mut file = RingFile::read(&directory.path().join("n1/cluster.ring")).expect("a ring file");
+    // Both ends keep the connection that the smaller ID has dialed, so a member would dial again and again.
+    let smallest = file.ring.layout.members().iter().map(|member| member.id).min();
+    let mut candidates = std::iter::repeat_with(|| ca.issue_node(&[]).expect("a certificate"));
+    let issued = candidates.find(|issued| issued.node < smallest).expect("a smaller ID");
+    let new = issued.node.expect("a node ID");
+    let addresses = vec![address(4).to_string()];
+    file.ring.addresses.push((new, addresses.clone()));
+    let write_files = |config: &Config| write_node_files(config, &Identity::new(&ca, &issued), &file);
+    create_node_dir(directory.path(), &spec(4), EngineKind::Memory, write_files).expect("a directory");
+    cluster.start_node(4);
+    let peers_of = |member: u8| cluster.nodes[&member].handle.shared.peer_snapshot();
+    while (1..=3).any(|member| peers_of(member).connection(new).is_none()) {
+        sleep(SECOND / 10).await;
+    }
+    let added = cluster.nodes[&1].handle.request(ClientRequest::AddJoinedNode { node: new, addresses }).await;
+    assert!(matches!(added, Some(Response::Accepted)));
+    for _ in 0..300 {
+        sleep(SECOND / 10).await;
+        for member in 1..=3 {
+            assert!(peers_of(member).duplicate(new).is_none(), "node {member} has a second connection");
+        }
+    }
+    for member in 1..=3 {
+        assert!(peers_of(member).addresses.iter().any(|(node, _)| *node == new), "gossip has spread");
+    }
+    cluster.stop().await;
+}
+
 fn copy_all(from: &Path, to: &Path) {
     let status = std::process::Command::new("cp").arg("-a").arg(from).arg(to).status();
     assert!(status.expect("cp").success());
@@ -433,7 +479,7 @@ async fn certificate_renewal_does_not_interrupt_requests() {
     let directory = bootstrap_cluster();
     let mut cluster = Cluster::start(directory.path(), 6).await;
     let read = |name: &str| std::fs::read_to_string(directory.path().join(name)).expect("a file");
-    let ca = CertificateAuthority::load("test", read("ca.pem"), read("n1/ca.key")).expect("the cluster's CA");
+    let ca = load_ca(directory.path());
     for node in 1..=3 {
         let key = read(&format!("n{node}/node.key"));
         let renewed = ca.renew_node(&key, &[]).expect("a certificate");
