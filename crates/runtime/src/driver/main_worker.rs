@@ -164,31 +164,37 @@ impl MainWorker {
             Some(known) if known.1 == addresses => {}
             Some(known) => {
                 tracing::info!(peer = %node, ?addresses, "the node has new addresses");
-                known.1.clone_from(&addresses);
+                known.1 = addresses;
             }
-            None => self.addresses.push((node, addresses.clone())),
+            None => self.addresses.push((node, addresses)),
         }
         if node == self.worker.replica.id() || self.worker.peer_snapshot.layout.is_removed(node) {
             return;
         }
         if !self.targets.contains_key(&node) {
-            // A new node may connect before gossip has brought its address.
-            let is_connected = self.peers.connection(node).is_some();
-            let target = watch::Sender::new(Target { is_connected, ..Target::default() });
+            let target = watch::Sender::new(Target::default());
             if let Some(manager) = &mut self.connection_manager {
                 manager.keep_connected(node, &target);
             }
             self.targets.insert(node, target);
         }
-        if let Some(target) = self.targets.get(&node) {
-            let last_reached = self
-                .last_reached
-                .get(&node)
-                .filter(|last_reached| !addresses.contains(last_reached))
-                .cloned();
-            let addresses = last_reached.into_iter().chain(addresses).chain(self.seeds.clone()).collect();
-            target.send_modify(|target| target.addresses = addresses);
-        }
+        self.update_target(node);
+    }
+
+    /// Tells the task that dials `node` whether the node is connected, and where to find it.
+    ///
+    /// A connection and the news of its address can arrive in either order, so each updates the whole target.
+    fn update_target(&self, node: NodeId) {
+        let Some(target) = self.targets.get(&node) else { return };
+        target.send_modify(|target| {
+            target.is_connected = self.peers.connection(node).is_some();
+            if !target.is_removed
+                && let Some((_, own)) = self.addresses.iter().find(|(id, _)| *id == node)
+            {
+                let last_reached = self.last_reached.get(&node).filter(|address| !own.contains(address));
+                target.addresses = last_reached.into_iter().chain(own).chain(&self.seeds).cloned().collect();
+            }
+        });
     }
 
     /// Reduces dialing of removed nodes to a minimum, and stops advertising them to clients.
@@ -644,31 +650,32 @@ impl MainWorker {
             None => {}
             Some(PeerEvent::Up(node)) => {
                 tracing::info!(peer = %node, "connected");
-                if let Some(connection) = self.peers.connection(node) {
-                    self.last_reached.insert(node, connection.remote_address().to_string());
-                }
-                self.set_connected(node, true);
-                self.worker.push_global_input(Input::PeerUp(node));
+                self.on_connected(node);
             }
             Some(PeerEvent::Replaced(node)) => {
                 tracing::info!(peer = %node, "reconnected");
-                for input in [Input::PeerDown(node), Input::PeerUp(node)] {
-                    self.worker.push_global_input(input);
-                }
+                self.on_replaced(node);
             }
             Some(PeerEvent::Down(node)) => {
-                self.set_connected(node, false);
+                self.update_target(node);
                 self.worker.push_global_input(Input::PeerDown(node));
             }
             Some(PeerEvent::IdentityConflict(conflict)) => self.on_identity_conflict(&conflict),
         }
     }
 
-    /// Notifies the peer's dialing task of whether the peer is connected.
-    fn set_connected(&self, node: NodeId, is_connected: bool) {
-        if let Some(target) = self.targets.get(&node) {
-            target.send_modify(|target| target.is_connected = is_connected);
+    fn on_connected(&mut self, node: NodeId) {
+        if let Some(connection) = self.peers.connection(node) {
+            self.last_reached.insert(node, connection.remote_address().to_string());
         }
+        self.update_target(node);
+        self.worker.push_global_input(Input::PeerUp(node));
+    }
+
+    /// Handles a new connection or process that has taken the place of the previous one.
+    fn on_replaced(&mut self, node: NodeId) {
+        self.worker.push_global_input(Input::PeerDown(node));
+        self.on_connected(node);
     }
 
     fn on_identity_conflict(&mut self, IdentityConflict { node, rejected, is_replaced }: &IdentityConflict) {
@@ -677,9 +684,7 @@ impl MainWorker {
         tracing::error!(peer = %node, description);
         self.worker.shared.record_identity_conflict(format!("{node}: {description}"));
         if *is_replaced {
-            for input in [Input::PeerDown(*node), Input::PeerUp(*node)] {
-                self.worker.push_global_input(input);
-            }
+            self.on_replaced(*node);
         }
         let duplicate_identity = PeerMessage::DuplicateIdentity(DuplicateIdentity { process: *rejected });
         self.worker.send(*node, 0, 0, &duplicate_identity);

@@ -143,7 +143,8 @@ impl Reconnector {
                 // The driver has stopped.
                 return;
             }
-            let addresses = target.borrow_and_update().addresses.clone();
+            // A removed node has no seeds among its addresses, so both must be from the same moment.
+            let Target { addresses, is_removed, .. } = target.borrow_and_update().clone();
             let mut outcome = ConnectOutcome::NoResponse;
             for text in &addresses {
                 // The peer may have connected to this node during the previous attempt.
@@ -151,7 +152,6 @@ impl Reconnector {
                     outcome = outcome.max(self.connect(text, &mut warned).await);
                 }
             }
-            let is_removed = target.borrow().is_removed;
             let backoff = match (outcome, is_removed) {
                 (ConnectOutcome::WrongNode, true) => return,
                 (_, true) => REMOVED_NODE_RETRY_INTERVAL,

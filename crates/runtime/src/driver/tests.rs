@@ -32,13 +32,14 @@ use gramme_wire::client::{
     CheckDisk, Get, GetRing, GetTime, IndexQuery, Put, RangeQuery, ReportRepair, Watch,
 };
 use gramme_wire::peer::{KeyRange, PendingRepair, Priority};
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::disk_monitor::DiskState;
 use super::handle::Handle;
 use super::main_worker::ExitReason;
+use super::reconnect::{Reconnector, Target};
 use super::start::{EVENT_QUEUE_CAPACITY, Environment, PreparedDriver, drive, prepare};
 use crate::history::SAMPLE_INTERVAL;
 use crate::metrics::{Interface, Rejection};
@@ -389,10 +390,10 @@ async fn new_node_is_not_dialed_while_connected() {
     let mut cluster = Cluster::start(directory.path(), 8).await;
     let ca = load_ca(directory.path());
     let mut file = RingFile::read(&directory.path().join("n1/cluster.ring")).expect("a ring file");
-    // Both ends keep the connection that the smaller ID has dialed, so a member would dial again and again.
-    let smallest = file.ring.layout.members().iter().map(|member| member.id).min();
+    // Both ends keep the connection that the smaller ID has dialed, so a member with a larger ID would dial again and again.
+    let largest = file.ring.layout.members().iter().map(|member| member.id).max();
     let mut candidates = std::iter::repeat_with(|| ca.issue_node(&[]).expect("a certificate"));
-    let issued = candidates.find(|issued| issued.node < smallest).expect("a smaller ID");
+    let issued = candidates.find(|issued| issued.node < largest).expect("a smaller ID");
     let new = issued.node.expect("a node ID");
     let addresses = vec![address(4).to_string()];
     file.ring.addresses.push((new, addresses.clone()));
@@ -414,6 +415,50 @@ async fn new_node_is_not_dialed_while_connected() {
     for member in 1..=3 {
         assert!(peers_of(member).addresses.iter().any(|(node, _)| *node == new), "gossip has spread");
     }
+    cluster.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn former_address_of_node_is_not_dialed() {
+    // The new connection either replaces the old one, or arrives when that has ended.
+    for downtime in [Duration::ZERO, 10 * SECOND] {
+        let directory = bootstrap_cluster();
+        let mut cluster = Cluster::start(directory.path(), 9).await;
+        cluster.kill(3).await;
+        copy_all(&directory.path().join("n3"), &directory.path().join("n33"));
+        sleep(downtime).await;
+        cluster.start_node(33);
+        sleep(60 * SECOND).await;
+        let earlier = cluster.net.trace().len();
+        cluster.kill(33).await;
+        sleep(20 * SECOND).await;
+        assert!(cluster.net.trace()[earlier..].iter().all(|(_, _, to, _)| *to != address(3)));
+        cluster.stop().await;
+    }
+}
+
+/// Checks that a removed node is still dialed if a seed responds to an attempt that started before the removal.
+#[tokio::test(start_paused = true)]
+async fn seed_is_not_mistaken_for_successor_of_removed_node() {
+    let directory = bootstrap_cluster();
+    let mut cluster = Cluster::start(directory.path(), 10).await;
+    let peer = cluster.id(3).await;
+    cluster.kill(3).await;
+    let addresses = vec![address(3).to_string(), address(2).to_string()];
+    let target = watch::Sender::new(Target { addresses, ..Target::default() });
+    let endpoint = cluster.nodes[&1].endpoint.clone();
+    let reconnector = Reconnector { endpoint, peer, is_initiator: true, peer_count: Arc::default() };
+    let task =
+        tokio::spawn(reconnector.keep_connected(target.subscribe(), rand::SeedableRng::seed_from_u64(1)));
+    sleep(SECOND).await;
+    target.send_replace(Target {
+        addresses: vec![address(3).to_string()],
+        is_connected: false,
+        is_removed: true,
+    });
+    sleep(60 * SECOND).await;
+    assert!(!task.is_finished());
+    task.abort();
     cluster.stop().await;
 }
 
