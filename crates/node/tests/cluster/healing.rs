@@ -35,8 +35,10 @@ fn hints_are_delivered_after_two_nodes_restart() -> anyhow::Result<()> {
     // Wait for failure detection first, because a put forwarded to a failed node has an unknown outcome.
     nodes[2..].iter().try_for_each(|node| wait_until_peers_down(node, 2))?;
     write_all(&nodes[2..], "away", KEYS)?;
-    let (_, hints) = keys_and_hints(&nodes[2..])?;
-    ensure!(hints > KEYS / 2, "only {hints} hints are stored for the nodes that are down");
+    // A node counts its hints only once per heartbeat.
+    wait_for("hints are stored for the nodes that are down", || {
+        keys_and_hints(&nodes[2..]).is_ok_and(|(_, hints)| hints > KEYS / 2)
+    })?;
     cluster.restart(0)?;
     cluster.restart(1)?;
     cluster.wait_until_ready()?;
