@@ -34,7 +34,7 @@ const PROTECTED_REQUESTS: [(&str, &str); 12] = [
 fn http_rejects_invalid_secrets() -> anyhow::Result<()> {
     supervise!();
     let cluster = TestCluster::start(1)?;
-    let node = cluster.http(0);
+    let node = without_pool(&cluster);
     let user = |args: &[&str]| cluster.admin(0, &[&["user"], args].concat());
     let admin = user(&["add", "ada", "--role", "admin"])?;
     node.send("PUT", "/buckets/fruit/keys/apple", &secret(&bearer(&admin)), b"red")?.assert_status(204)?;
@@ -71,6 +71,13 @@ fn http_rejects_invalid_secrets() -> anyhow::Result<()> {
         .assert_status(200)?
         .assert_body(b"red")
         .map(drop)
+}
+
+/// Returns a client of the first node that opens a connection for each request.
+///
+/// The node closes an idle connection whose credential is revoked. A pool could send a request on it before the close arrives.
+fn without_pool(cluster: &TestCluster) -> HttpClient {
+    HttpClient::new(cluster.http(0).endpoint().clone())
 }
 
 fn bearer(secret: &str) -> String {
@@ -292,8 +299,7 @@ fn permissions_change_without_new_secret() -> anyhow::Result<()> {
     ] {
         cluster.admin(0, &["user", "set-permissions", "web", option])?;
         for (bucket, status) in ["a", "b"].into_iter().zip(expected) {
-            cluster
-                .http(0)
+            without_pool(&cluster)
                 .put(&format!("/buckets/{bucket}/keys/k"), &[], b"v")?
                 .assert_status(status)
                 .context(option)?;
