@@ -322,11 +322,9 @@ impl<'a> Client<'a> {
         (0..CHAT_MESSAGES).try_for_each(|_| retry(|| self.append_message()))
     }
 
-    /// Overwrites one of `parts` equal parts of the client's profiles.
-    pub(super) fn overwrite(&mut self, part: usize, parts: usize) -> Result<(), Failure> {
-        (part..self.len(Table::Profiles))
-            .step_by(parts)
-            .try_for_each(|entry| retry(|| self.write(Table::Profiles, entry)))
+    /// Overwrites all of the client's profiles.
+    pub(super) fn overwrite(&mut self) -> Result<(), Failure> {
+        (0..self.len(Table::Profiles)).try_for_each(|entry| retry(|| self.write(Table::Profiles, entry)))
     }
 
     /// Runs a random operation. With two sites, locks are left to [`Self::step_locks`].

@@ -45,12 +45,6 @@ const MEMORY_MIB: u64 = 512;
 /// The time for which the clients run without pauses, to measure the capacity. It must include the compactions and
 /// the garbage collection that the load causes.
 const CALIBRATION_TIME: Duration = Duration::from_secs(90);
-/// The number of steps in which the initial data is overwritten, and the maximum wait for compactions after each.
-const OVERWRITE_STEPS: usize = 40;
-const OVERWRITE_PAUSE: Duration = Duration::from_secs(20);
-/// How long the run waits for the disk use to level off, beyond its duration. A node can have few overwritten rows despite
-/// [`overwrite`], and the load takes about this long to fill the upper levels of its tree.
-const MAX_EXTENSION: Duration = Duration::from_secs(3_600);
 /// The minimum time between events.
 const MIN_PAUSE: Duration = Duration::from_secs(15);
 /// The time after an event in which the requests that it has affected can still fail.
@@ -60,7 +54,7 @@ const RECONNECT_DELAY: Duration = Duration::from_millis(100);
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Duration of the load. It is longer if the events need more than three quarters of this time, or the disk use still grows
+    /// Duration of the load. It is longer if the events need more than three quarters of this time
     #[arg(long, default_value_t = 60, value_parser = clap::value_parser!(u64).range(1..10_000))]
     minutes: u64,
     /// Size of the data on each node, in MB
@@ -98,14 +92,17 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
     println!("writing {} MB to each node in {}", args.megabytes, operator.directory.display());
     let mut clients: Vec<_> = (0..CLIENTS).map(|id| Client::new(application, id)).collect();
     concurrently(&mut clients, |client| Ok(client.fill()?)).context("cannot write the initial data")?;
+    // At the rate of the load, it would take hours to create so much garbage that the nodes must free some.
+    if !application.has_two_sites() {
+        println!("overwriting the data");
+        concurrently(&mut clients, |client| Ok(client.overwrite()?))
+            .context("cannot overwrite the initial data")?;
+    }
     operator.wait_until_healthy()?;
     // Compactions continue for minutes after the initial data was written, and would halve the measured capacity.
     let nodes: Vec<u32> = (0..operator.cluster.nodes()).map(|at| operator.cluster.node_pid(at)).collect();
     wait_until_idle_within(&nodes, STEP_TIMEOUT)?;
     let links = application.has_two_sites().then(|| sites::connect(&operator.cluster));
-    if links.is_none() {
-        overwrite(&mut clients, &nodes).context("cannot overwrite the initial data")?;
-    }
     let capacity = measure_capacity(&mut clients).context("cannot measure the capacity")?;
     // The backlog of that overload is not part of the run. The nodes may close idle connections meanwhile.
     wait_until_idle_within(&nodes, CALIBRATION_TIME)?;
@@ -207,20 +204,6 @@ fn start_cluster(
         .setting("max_memory_mib", MEMORY_MIB)
         .setting("worker_threads", threads)
         .start()
-}
-
-/// Overwrites all profiles, because an LSM tree grows until its upper levels are full of overwritten rows. At the rate of the
-/// load, that takes hours.
-///
-/// Without pauses, compactions lag and the upper levels exceed their sizes. Both versions of a row then meet there, and the
-/// tree ends up with as few overwritten rows as a new one.
-fn overwrite(clients: &mut [Client<'_>], nodes: &[u32]) -> anyhow::Result<()> {
-    println!("overwriting the data");
-    for step in 0..OVERWRITE_STEPS {
-        concurrently(&mut *clients, |client| Ok(client.overwrite(step, OVERWRITE_STEPS)?))?;
-        wait_until_idle_within(nodes, OVERWRITE_PAUSE)?;
-    }
-    Ok(())
 }
 
 /// Returns the number of operations per second that the clients complete without pauses.
@@ -336,11 +319,5 @@ fn run_events(args: &Args, operator: &mut Operator<'_>) -> anyhow::Result<()> {
         recorder.begin(NO_EVENT, Tolerance::Nothing);
     }
     sleep(until(duration).max(duration / 4));
-    let deadline = Instant::now() + MAX_EXTENSION;
-    while report::is_disk_use_growing(&recorder.lock()) && Instant::now() < deadline {
-        println!("the disk use has not leveled off yet, so the run continues");
-        recorder.begin(NO_EVENT, Tolerance::Nothing);
-        sleep(duration / 4);
-    }
     operator.wait_until_healthy()
 }

@@ -99,6 +99,7 @@ pub(super) struct Usage {
     pub(super) open_files: u64,
     pub(super) keys: u64,
     pub(super) object_bytes: u64,
+    pub(super) engine_bytes: u64,
     pub(super) seen_set_bytes: u64,
 }
 

@@ -8,70 +8,73 @@ use plotters::coord::Shift;
 use plotters::prelude::*;
 use xtask::run::markdown;
 
-use super::application::PROFILE_BYTES;
 use super::record::{NO_EVENT, Period, Record, Replication, Results, Sample, Tolerance, Usage};
 
 /// The shortest final period that shows a trend. In a shorter one, the nodes are still settling after the last event.
 const MIN_FINAL_PERIOD: Duration = Duration::from_secs(600);
-/// The number of consecutive final periods in which the disk use of an extended run must stay within its limit. In a single
-/// one, a compaction could hide a leak.
-const SETTLED_PERIODS: usize = 2;
 /// The disk space that `docs/capacity-planning.md` asks for, as a multiple of the stored data.
 const MAX_DISK_FACTOR: u64 = 2;
 /// The space for the commit log and the reserve, according to the same page.
 const FIXED_DISK_BYTES: u64 = 300_000_000;
-const DISK_USE: &str = "disk use, bytes";
+/// The space for overwritten and deleted data, as a percentage of the stored data, according to the same page.
+const MAX_GARBAGE_PERCENT: u64 = 60;
 const COLORS: [RGBColor; 3] = [RGBColor(0, 114, 178), RGBColor(230, 159, 0), RGBColor(213, 94, 0)];
 
 /// A resource that must level off.
 struct Resource {
     name: &'static str,
     measure: fn(&Usage) -> u64,
-    /// Returns the permitted growth, given the earlier level and the number of operations since then.
-    max_growth: fn(u64, u64) -> u64,
-    /// Whether to compare the final period with the time before it, instead of comparing its halves. That suits a resource
-    /// that restarts do not reset, and whose growth in half a period is no larger than its noise.
-    is_durable: bool,
+    /// Returns the highest permitted level in the second half of the final period.
+    limit: fn(Baseline) -> u64,
 }
 
-const RESOURCES: [Resource; 5] = [
+/// The values from which a resource's limit is derived.
+struct Baseline {
+    /// The resource's level in the first half of the final period.
+    level: u64,
+    /// The number of operations in the second half.
+    operations: u64,
+    /// The size of the stored data in the second half, in bytes.
+    data_bytes: u64,
+}
+
+const RESOURCES: [Resource; 6] = [
     Resource {
         name: "memory, bytes",
         measure: |usage| usage.memory_bytes,
-        max_growth: |level, _| level / 10,
-        is_durable: false,
+        limit: |Baseline { level, .. }| level + level / 10,
     },
-    // Two operations in 25 overwrite a profile. At least half of that space must be reclaimed.
+    // The engine frees garbage in cycles that can be longer than the run, so growth proves nothing. However, all data was
+    // overwritten before the run, which is more garbage than the limit permits.
     Resource {
-        name: DISK_USE,
-        measure: |usage| usage.disk_bytes,
-        max_growth: |level, operations| {
-            (operations * PROFILE_BYTES as u64 / 25).clamp(level / 100, level / 20)
-        },
-        is_durable: true,
+        name: "files of the storage engine, bytes",
+        measure: |usage| usage.engine_bytes,
+        limit: |Baseline { data_bytes, .. }| data_bytes + data_bytes / 100 * MAX_GARBAGE_PERCENT,
+    },
+    Resource {
+        name: "other files, bytes",
+        measure: |usage| usage.disk_bytes.saturating_sub(usage.engine_bytes),
+        limit: |_| FIXED_DISK_BYTES,
     },
     Resource {
         name: "open files",
         measure: |usage| usage.open_files,
-        max_growth: |level, _| level / 10,
-        is_durable: false,
+        limit: |Baseline { level, .. }| level + level / 10,
     },
     // One operation in ten leaves a tombstone or a key that expires. Even all of those are few beside the permanent keys.
     Resource {
         name: "keys and tombstones",
         measure: |usage| usage.keys,
-        max_growth: |_, operations| operations / 40,
-        is_durable: false,
+        limit: |Baseline { level, operations, .. }| level + operations / 40,
     },
     Resource {
         name: "seen-sets, bytes",
         measure: |usage| usage.seen_set_bytes,
-        max_growth: |level, _| level / 10,
-        is_durable: false,
+        limit: |Baseline { level, .. }| level + level / 10,
     },
 ];
 
-/// The medians of a resource in two consecutive spans at the end of the run. Peaks would depend on the timing of compactions.
+/// The medians of a resource in the two halves of the final period. Peaks would depend on the timing of compactions.
 struct Trend {
     name: &'static str,
     before: u64,
@@ -81,53 +84,40 @@ struct Trend {
 
 impl Trend {
     fn problem(&self) -> Option<String> {
-        let Self { name, before, after, limit } = *self;
+        let Self { name, after, limit, .. } = *self;
         if after == 0 {
             return Some(format!("no node reported its usage at the end of the run ({name})"));
         }
-        (after > limit)
-            .then(|| format!("the median grew from {before} to {after} at the end of the run ({name})"))
+        (after > limit).then(|| {
+            format!("the median at the end of the run is {after}, but its limit is {limit} ({name})")
+        })
     }
 }
 
-impl Resource {
-    /// Returns the trend in one final period.
-    fn trend(&self, record: &Record, span: &Range<Duration>) -> Trend {
-        let [start, end] =
-            [span.start, span.end].map(|time| record.samples.partition_point(|sample| sample.end <= time));
-        let count = if self.is_durable { end - start } else { (end - start) / 2 };
-        let (rest, later) = record.samples[..end].split_at(end - count);
-        let earlier = &rest[rest.len().saturating_sub(count)..];
-        let operations: u64 = later.iter().map(|sample| sample.results.latencies.len()).sum();
-        let [before, after] = [earlier, later].map(|samples| {
-            let mut values: Vec<u64> = samples.iter().map(|sample| sample.max(self.measure)).collect();
-            values.sort_unstable();
-            values.get(values.len() / 2).copied().unwrap_or_default()
-        });
-        Trend { name: self.name, before, after, limit: before + (self.max_growth)(before, operations) }
-    }
-}
-
-/// Returns each resource's trend in a final period in which it has a problem, or else in the last one. The final periods are
-/// those after the last event. Returns nothing if they are too short.
+/// Returns each resource's trend in the final period, which follows the last event. Returns nothing if it is too short.
 fn trends(record: &Record) -> Vec<Trend> {
-    let spans: Vec<_> = spans(record).collect();
-    let is_final = |(period, span): &&(&Period, Range<Duration>)| {
-        period.name == NO_EVENT && span.end - span.start >= MIN_FINAL_PERIOD
-    };
+    let Some((period, span)) = spans(record).last() else { return Vec::new() };
+    if period.name != NO_EVENT || span.end - span.start < MIN_FINAL_PERIOD {
+        return Vec::new();
+    }
+    let samples = &record.samples[record.samples.partition_point(|sample| sample.end <= span.start)..];
+    let (earlier, later) = samples.split_at(samples.len() / 2);
+    let operations = later.iter().map(|sample| sample.results.latencies.len()).sum();
+    let data_bytes = median(later, |usage| usage.object_bytes);
     let trend = |resource: &Resource| {
-        let periods = if resource.is_durable { SETTLED_PERIODS } else { usize::MAX };
-        let newest_first = spans.iter().rev().take_while(is_final).take(periods);
-        newest_first
-            .map(|(_, span)| resource.trend(record, span))
-            .min_by_key(|trend| trend.problem().is_none())
+        let before = median(earlier, resource.measure);
+        let after = median(later, resource.measure);
+        let limit = (resource.limit)(Baseline { level: before, operations, data_bytes });
+        Trend { name: resource.name, before, after, limit }
     };
-    RESOURCES.iter().filter_map(trend).collect()
+    RESOURCES.iter().map(trend).collect()
 }
 
-/// Returns `true` if the run needs another final period for the disk use to level off.
-pub(super) fn is_disk_use_growing(record: &Record) -> bool {
-    trends(record).iter().any(|trend| trend.name == DISK_USE && trend.after > trend.limit)
+/// Returns the median over time of the highest value of any node.
+fn median(samples: &[Sample], measure: fn(&Usage) -> u64) -> u64 {
+    let mut values: Vec<u64> = samples.iter().map(|sample| sample.max(measure)).collect();
+    values.sort_unstable();
+    values.get(values.len() / 2).copied().unwrap_or_default()
 }
 
 /// Returns the highest value of any node in the whole run.
@@ -354,32 +344,32 @@ mod tests {
 
     const MB: u64 = 1_000_000;
 
-    /// Returns a run of 74 minutes with one event, in which a node's disk use follows `disk_bytes` of the second.
-    fn run_with(disk_bytes: fn(u64) -> u64) -> Record {
-        extended_run_with(0, disk_bytes)
-    }
-
-    /// Returns such a run whose final period is repeated `extensions` times.
-    fn extended_run_with(extensions: u64, disk_bytes: fn(u64) -> u64) -> Record {
+    /// Returns a run of 74 minutes with one event, in which a node with 2,100 MB of data has the usage that `change` sets for
+    /// each second.
+    fn run_with(change: impl Fn(u64, &mut Usage)) -> Record {
         let mut record = Record::default();
-        let first = [(NO_EVENT, Tolerance::Nothing, 0), ("Event", Tolerance::Reconnections, 15)];
-        let last = (0..=extensions).map(|number| (NO_EVENT, Tolerance::Nothing, 3_550 + 900 * number));
-        for (name, tolerance, start) in first.into_iter().chain(last) {
+        for (name, tolerance, start) in [
+            (NO_EVENT, Tolerance::Nothing, 0),
+            ("Event", Tolerance::Reconnections, 15),
+            (NO_EVENT, Tolerance::Nothing, 3_550),
+        ] {
             let start = Duration::from_secs(start);
             let results = Results::default();
             record.periods.push(Period { name, tolerance, start, results, replication: None });
         }
-        for second in (5..=4_450 + 900 * extensions).step_by(5) {
+        for second in (5..=4_450).step_by(5) {
             let mut results = Results::default();
             results.latencies.record_n(1_000, 1_730).unwrap();
-            let usage = Usage {
+            let mut usage = Usage {
                 memory_bytes: 200 * MB,
-                disk_bytes: disk_bytes(second),
+                disk_bytes: 2_600 * MB,
+                engine_bytes: 2_500 * MB,
                 open_files: 700,
                 keys: 525_000,
                 object_bytes: 2_100 * MB,
                 seen_set_bytes: 295_000,
             };
+            change(second, &mut usage);
             record.samples.push(Sample {
                 end: Duration::from_secs(second),
                 results,
@@ -390,63 +380,45 @@ mod tests {
         record
     }
 
-    /// Returns the disk use of logs and compactions.
-    const fn saw_tooth(second: u64) -> u64 {
-        second % 130 * MB / 2
-    }
-
     fn assert_problem(record: &Record, expected: &str) {
         let found = problems(record, u64::MAX);
         assert!(found.iter().any(|problem| problem.contains(expected)), "{found:?}");
     }
 
     #[test]
-    fn disk_use_must_not_grow_with_the_overwrites() {
-        for extensions in 0..=4 {
-            let record =
-                extended_run_with(extensions, |second| 2_300 * MB + second * 110_000 + saw_tooth(second));
-            assert_problem(&record, "disk use");
+    fn garbage_may_rise_and_fall_in_any_phase() {
+        for phase in (0..2_400).step_by(100) {
+            let record = run_with(|second, usage| {
+                usage.engine_bytes = 2_200 * MB + (second + phase) % 2_400 * 330_000;
+                usage.disk_bytes = usage.engine_bytes + second % 130 * MB;
+            });
+            assert_eq!(problems(&record, u64::MAX), Vec::<String>::new());
         }
     }
 
     #[test]
-    fn disk_use_that_settles_late_needs_a_longer_run() {
-        let disk_bytes = |second: u64| 2_300 * MB + second.min(3_700) * 110_000 + saw_tooth(second);
-        assert!(is_disk_use_growing(&run_with(disk_bytes)));
-        assert_eq!(problems(&extended_run_with(2, disk_bytes), u64::MAX), Vec::<String>::new());
-    }
-
-    #[test]
-    fn one_compaction_does_not_hide_a_leak() {
-        let disk_bytes = |second| 2_300 * MB + second * 110_000 - u64::from(second > 4_450) * 90 * MB;
-        for extensions in 0..=2 {
-            assert_problem(&extended_run_with(extensions, disk_bytes), "disk use");
-        }
-    }
-
-    #[test]
-    fn other_resources_must_level_off_in_every_final_period() {
-        let mut record = extended_run_with(2, |_| 2_800 * MB);
-        for sample in record.samples.iter_mut().filter(|sample| sample.end.as_secs() > 4_000) {
-            sample.nodes[0].open_files = 900;
-        }
-        assert_problem(&record, "open files");
-    }
-
-    #[test]
-    fn disk_use_may_settle_and_vary_with_events() {
-        let record = run_with(|second| match second {
-            0..1_800 => 2_600 * MB + second * 110_000,
-            2_700..2_900 => 3_300 * MB,
-            3_000..3_060 => 2_400 * MB,
-            _ => 2_800 * MB + saw_tooth(second),
+    fn space_of_overwritten_data_must_be_freed() {
+        // The engine has kept half of what was overwritten, before and during the run.
+        let record = run_with(|second, usage| {
+            usage.engine_bytes = 3_200 * MB + second * 55_000;
+            usage.disk_bytes = usage.engine_bytes + 100 * MB;
         });
-        assert_eq!(problems(&record, u64::MAX), Vec::<String>::new());
+        assert_problem(&record, "files of the storage engine");
+    }
+
+    #[test]
+    fn other_files_must_not_accumulate() {
+        assert_problem(&run_with(|second, usage| usage.disk_bytes += second * 55_000), "other files");
+    }
+
+    #[test]
+    fn open_files_must_level_off() {
+        assert_problem(&run_with(|second, usage| usage.open_files = second), "open files");
     }
 
     #[test]
     fn nodes_must_report_their_usage() {
-        let mut record = run_with(|_| 2_800 * MB);
+        let mut record = run_with(|_, _| ());
         for sample in &mut record.samples[700..] {
             sample.nodes.clear();
         }
@@ -456,7 +428,7 @@ mod tests {
     #[test]
     fn most_operations_must_succeed_without_reconnecting() {
         for tolerance in [Tolerance::Reconnections, Tolerance::Failures] {
-            let mut record = run_with(|_| 2_800 * MB);
+            let mut record = run_with(|_, _| ());
             let period = &mut record.periods[1];
             period.tolerance = tolerance;
             period.results.latencies.record_n(1_000, 100).unwrap();
