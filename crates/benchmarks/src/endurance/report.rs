@@ -18,6 +18,10 @@ const MAX_DISK_FACTOR: u64 = 2;
 const FIXED_DISK_BYTES: u64 = 300_000_000;
 /// The space for overwritten and deleted data, as a percentage of the stored data, according to the same page.
 const MAX_GARBAGE_PERCENT: u64 = 60;
+/// The clients have a backlog while a tenth of their operations end at least this long after they were due.
+const BACKLOG_LATENCY_MS: f64 = 1_000.0;
+/// The longest permitted backlog, which is the duration of the longest fault.
+const MAX_BACKLOG_TIME: Duration = Duration::from_secs(60);
 const COLORS: [RGBColor; 3] = [RGBColor(0, 114, 178), RGBColor(230, 159, 0), RGBColor(213, 94, 0)];
 
 /// A resource that must level off.
@@ -230,6 +234,24 @@ pub(super) fn replication(record: &Record) -> String {
     table.trim_fmt()
 }
 
+/// Returns the time spans in which the clients had a backlog.
+///
+/// The median would not reveal it if only the clients of one node are behind.
+fn backlogs(record: &Record) -> Vec<Range<Duration>> {
+    let mut backlogs: Vec<Range<Duration>> = Vec::new();
+    let mut start = Duration::ZERO;
+    for sample in &record.samples {
+        if sample.results.quantile_ms(0.9) >= BACKLOG_LATENCY_MS {
+            match backlogs.last_mut() {
+                Some(backlog) if backlog.end == start => backlog.end = sample.end,
+                _ => backlogs.push(start..sample.end),
+            }
+        }
+        start = sample.end;
+    }
+    backlogs
+}
+
 /// Returns the violated requirements.
 pub(super) fn problems(record: &Record, memory_budget_bytes: u64) -> Vec<String> {
     let mut problems: Vec<_> = record.errors.iter().map(|error| format!("{error:#}")).collect();
@@ -245,6 +267,15 @@ pub(super) fn problems(record: &Record, memory_budget_bytes: u64) -> Vec<String>
         if count > 0 {
             problems
                 .push(format!("{count} operations must not have failed from {} s ({name})", start.as_secs()));
+        }
+    }
+    for Range { start, end } in backlogs(record) {
+        if end - start > MAX_BACKLOG_TIME {
+            problems.push(format!(
+                "the cluster did not keep up with the load from {} s to {} s",
+                start.as_secs(),
+                end.as_secs()
+            ));
         }
     }
     let memory = peak(record, |usage| usage.memory_bytes);
@@ -423,6 +454,29 @@ mod tests {
             sample.nodes.clear();
         }
         assert_problem(&record, "no node reported");
+    }
+
+    /// Returns a run in which a fifth of the operations are 3 s late during each of the `spans`, in seconds.
+    fn run_behind(spans: &[Range<u64>]) -> Record {
+        let mut record = run_with(|_, _| ());
+        for sample in &mut record.samples {
+            if spans.iter().any(|span| span.contains(&(sample.end.as_secs() - 1))) {
+                sample.results.latencies.record_n(3_000_000, 432).unwrap();
+            }
+        }
+        record
+    }
+
+    #[test]
+    fn clients_may_fall_behind_for_a_minute() {
+        assert_eq!(problems(&run_behind(&[100..160, 165..225]), u64::MAX), Vec::<String>::new());
+    }
+
+    #[test]
+    fn clients_must_catch_up() {
+        let record = run_behind(&[100..165, 4_000..4_450]);
+        assert_problem(&record, "from 100 s to 165 s");
+        assert_problem(&record, "from 4000 s to 4450 s");
     }
 
     #[test]
