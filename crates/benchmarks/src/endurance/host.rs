@@ -72,7 +72,12 @@ pub(super) fn mount_disk(at: &Path, bytes: u64) -> anyhow::Result<()> {
     // The nodes run as root, so reserved blocks would be available to them although they are not reported as free.
     output("mkfs.ext4", &["-q", "-m", "0", &text(&image)])?;
     fs::create_dir_all(at)?;
-    output("mount", &["-o", "loop", &text(&image), &text(at)]).map(drop)
+    // Without direct I/O, every block would be cached twice, and each sync would wait for all other writes to the image.
+    let device = output("losetup", &["--find", "--show", "--direct-io=on", &text(&image)])?;
+    let mounted = output("mount", &[device.trim(), &text(at)]);
+    // A mounted device is detached when it is unmounted.
+    output("losetup", &["--detach", device.trim()])?;
+    mounted.map(drop)
 }
 
 /// Allocates all free space of a file system to the new file `filler`.
