@@ -42,8 +42,8 @@ const CLIENTS: usize = 32;
 /// The number of subscribers, of watchers, and with two sites, of the clients that use locks.
 const LISTENERS: usize = 3;
 const MEMORY_MIB: u64 = 512;
-/// The time for which the clients run without pauses, to measure the capacity. It must include the compactions and
-/// the garbage collection that the load causes.
+/// The time for which the clients run without pauses, first to warm up and then to measure the capacity. The collection of
+/// the load's garbage starts after about a minute, and must have reached its full rate before the measurement.
 const CALIBRATION_TIME: Duration = Duration::from_secs(90);
 /// The minimum time between events.
 const MIN_PAUSE: Duration = Duration::from_secs(15);
@@ -103,6 +103,8 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
     let nodes: Vec<u32> = (0..operator.cluster.nodes()).map(|at| operator.cluster.node_pid(at)).collect();
     wait_until_idle_within(&nodes, STEP_TIMEOUT)?;
     let links = application.has_two_sites().then(|| sites::connect(&operator.cluster));
+    let warm_up_rate = measure_capacity(&mut clients).context("cannot warm up")?;
+    println!("{warm_up_rate:.0} operations per second during the warm-up");
     let capacity = measure_capacity(&mut clients).context("cannot measure the capacity")?;
     // The backlog of that overload is not part of the run. The nodes may close idle connections meanwhile.
     wait_until_idle_within(&nodes, CALIBRATION_TIME)?;
