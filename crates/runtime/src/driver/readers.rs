@@ -8,8 +8,9 @@
 //!
 //! Repairs, transfers and garbage collection can have dozens of scans in flight, and keep several cores busy. The rate limit
 //! reacts only after clients have been delayed, and counts bytes instead of CPU time. These scans therefore have their own
-//! threads, which run only while a core is idle. Each step of such work starts with a scan, so all of it slows down on a busy
+//! threads, which any other thread preempts. Each step of such work starts with a scan, so all of it slows down on a busy
 //! node. A higher nice value is not enough, because Linux then lets a thread finish its time slice before a client's next step.
+//! Each core has its own run queue, so a scan can still run while a worker waits for another core.
 //! Repairs must never stop, so these scans use the ordinary readers while they get less than a small share of the time.
 //!
 //! Secondary indexes also have their own threads. The first scan of a term that millions of keys have left can take seconds, and
