@@ -34,7 +34,7 @@ use self::application::{Application, Client, PROFILE_BYTES, Subscriber, Watcher}
 use self::connections::Failure;
 use self::events::{Event, Operator, STEP_TIMEOUT};
 use self::host::{Host, MONOTONIC_ENV};
-use self::record::{NO_EVENT, Recorder, SAMPLE_INTERVAL, Tolerance};
+use self::record::{Backlog, NO_EVENT, Recorder, SAMPLE_INTERVAL, Tolerance};
 use self::sites::Sites;
 use crate::bench::common::wait_until_idle_within;
 
@@ -42,8 +42,8 @@ const CLIENTS: usize = 32;
 /// The number of subscribers, of watchers, and with two sites, of the clients that use locks.
 const LISTENERS: usize = 3;
 const MEMORY_MIB: u64 = 512;
-/// The time for which the clients run without pauses, first to warm up and then to measure the capacity. The collection of
-/// the load's garbage starts after about a minute, and must have reached its full rate before the measurement.
+/// The time for which the clients run without pauses, first to warm up and then to measure the capacity. With the default
+/// size of the data, the collection of the load's garbage starts after a minute, and reaches its full rate within this time.
 const CALIBRATION_TIME: Duration = Duration::from_secs(90);
 /// The minimum time between events.
 const MIN_PAUSE: Duration = Duration::from_secs(15);
@@ -259,6 +259,7 @@ fn under_load(
         for (number, client) in clients.iter().enumerate() {
             scope.spawn(move || {
                 let mut due = Instant::now();
+                let mut backlog = Backlog::default();
                 while is_running() {
                     // The intervals of a Poisson process.
                     due +=
@@ -270,6 +271,7 @@ fn under_load(
                     {
                         recorder.record(Some(due.elapsed()), &result);
                     }
+                    recorder.record_backlog(backlog.update(due, Instant::now()));
                 }
             });
         }

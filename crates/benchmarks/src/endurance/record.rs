@@ -18,6 +18,8 @@ pub(super) const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 pub(super) const NO_EVENT: &str = "No event";
 /// The number of failures of each kind that are printed in one period.
 const MAX_PRINTED: u64 = 5;
+/// An operation is late if it ends at least this long after it was due.
+const LATE: Duration = Duration::from_secs(1);
 
 /// The failures that clients may see during a period. A wrong reply is never tolerated.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -70,12 +72,34 @@ impl Results {
     }
 }
 
+/// The consecutive late operations of one client.
+///
+/// Percentiles of the latency can hide a backlog, because the slowest clients complete the fewest operations.
+#[derive(Default)]
+pub(super) struct Backlog {
+    /// The time at which the first of them was due.
+    started_at: Option<Instant>,
+}
+
+impl Backlog {
+    /// Adds an operation that has ended `now`. Returns for how long the client has been behind, or zero if it is on time.
+    pub(super) fn update(&mut self, due: Instant, now: Instant) -> Duration {
+        if now - due < LATE {
+            self.started_at = None;
+            return Duration::ZERO;
+        }
+        now - *self.started_at.get_or_insert(due)
+    }
+}
+
 /// An event, or the time without one.
 pub(super) struct Period {
     pub(super) name: &'static str,
     pub(super) tolerance: Tolerance,
     pub(super) start: Duration,
     pub(super) results: Results,
+    /// The longest duration that a client's [`Backlog`] has reached in this period. It may have started earlier.
+    pub(super) backlog: Duration,
     pub(super) replication: Option<Replication>,
 }
 
@@ -179,6 +203,7 @@ impl Recorder {
             tolerance,
             start,
             results: Results::default(),
+            backlog: Duration::ZERO,
             replication: None,
         });
     }
@@ -198,6 +223,12 @@ impl Recorder {
             if period.results.count(failure) <= MAX_PRINTED {
                 println!("{:5} s    {:.400}", now.as_secs(), failure.to_string());
             }
+        }
+    }
+
+    pub(super) fn record_backlog(&self, duration: Duration) {
+        if let Some(period) = self.lock().periods.last_mut() {
+            period.backlog = period.backlog.max(duration);
         }
     }
 
@@ -260,5 +291,27 @@ impl ObservedNode {
         let memory_bytes = peak_rss_bytes(self.pid)?;
         reset_peak_rss(self.pid)?;
         Ok(Usage { memory_bytes, disk_bytes, open_files, ..stats })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn backlog_lasts_until_an_operation_is_on_time() {
+        let start = Instant::now();
+        let at = |ms| start + Duration::from_millis(ms);
+        let mut backlog = Backlog::default();
+        for (due_ms, end_ms, expected_ms) in [
+            (0, 999, 0),
+            (100, 1_100, 1_000),
+            (200, 30_000, 29_900),
+            (99_000, 100_000, 99_900),
+            (99_500, 100_100, 0),
+            (99_600, 102_000, 2_400),
+        ] {
+            assert_eq!(backlog.update(at(due_ms), at(end_ms)).as_millis(), expected_ms);
+        }
     }
 }

@@ -18,10 +18,8 @@ const MAX_DISK_FACTOR: u64 = 2;
 const FIXED_DISK_BYTES: u64 = 300_000_000;
 /// The space for overwritten and deleted data, as a percentage of the stored data, according to the same page.
 const MAX_GARBAGE_PERCENT: u64 = 60;
-/// The clients have a backlog while a tenth of their operations end at least this long after they were due.
-const BACKLOG_LATENCY_MS: f64 = 1_000.0;
-/// The longest permitted backlog, which is the duration of the longest fault.
-const MAX_BACKLOG_TIME: Duration = Duration::from_secs(60);
+/// The longest time for which a client may be behind. A node that is slow for a minute can delay its clients throughout.
+const MAX_BACKLOG: Duration = Duration::from_secs(90);
 const COLORS: [RGBColor; 3] = [RGBColor(0, 114, 178), RGBColor(230, 159, 0), RGBColor(213, 94, 0)];
 
 /// A resource that must level off.
@@ -129,13 +127,16 @@ fn peak(record: &Record, measure: fn(&Usage) -> u64) -> u64 {
     record.samples.iter().map(|sample| sample.max(measure)).max().unwrap_or_default()
 }
 
-/// Returns the rate of recovery, and the peaks and trends of the resources.
+/// Returns the longest backlog, the rate of recovery, and the peaks and trends of the resources.
 pub(super) fn resources(record: &Record) -> String {
+    let backlog = record.periods.iter().map(|period| period.backlog).max().unwrap_or_default();
     let recovery = record
         .recovery_bytes_per_second
         .map(|rate| format!("A lost disk was recovered at {:.1} MB/s. ", rate / 1e6));
     let peaks = format!(
-        "{}A node used at most {} MB of memory and {} MB of disk space. The whole test used {:.1} GB of disk space.",
+        "A client was behind for at most {} s. {}A node used at most {} MB of memory and {} MB of disk space. The whole \
+         test used {:.1} GB of disk space.",
+        backlog.as_secs(),
         recovery.unwrap_or_default(),
         peak(record, |usage| usage.memory_bytes) / 1_000_000,
         peak(record, |usage| usage.disk_bytes) / 1_000_000,
@@ -234,28 +235,10 @@ pub(super) fn replication(record: &Record) -> String {
     table.trim_fmt()
 }
 
-/// Returns the time spans in which the clients had a backlog.
-///
-/// The median would not reveal it if only the clients of one node are behind.
-fn backlogs(record: &Record) -> Vec<Range<Duration>> {
-    let mut backlogs: Vec<Range<Duration>> = Vec::new();
-    let mut start = Duration::ZERO;
-    for sample in &record.samples {
-        if sample.results.quantile_ms(0.9) >= BACKLOG_LATENCY_MS {
-            match backlogs.last_mut() {
-                Some(backlog) if backlog.end == start => backlog.end = sample.end,
-                _ => backlogs.push(start..sample.end),
-            }
-        }
-        start = sample.end;
-    }
-    backlogs
-}
-
 /// Returns the violated requirements.
 pub(super) fn problems(record: &Record, memory_budget_bytes: u64) -> Vec<String> {
     let mut problems: Vec<_> = record.errors.iter().map(|error| format!("{error:#}")).collect();
-    for Period { name, tolerance, start, results, .. } in &record.periods {
+    for Period { name, tolerance, start, results, backlog, .. } in &record.periods {
         // The other nodes must keep serving.
         let excess = |count: u64| count.saturating_sub(results.latencies.len() / 4);
         let count = match tolerance {
@@ -268,13 +251,11 @@ pub(super) fn problems(record: &Record, memory_budget_bytes: u64) -> Vec<String>
             problems
                 .push(format!("{count} operations must not have failed from {} s ({name})", start.as_secs()));
         }
-    }
-    for Range { start, end } in backlogs(record) {
-        if end - start > MAX_BACKLOG_TIME {
+        if *backlog > MAX_BACKLOG {
             problems.push(format!(
-                "the cluster did not keep up with the load from {} s to {} s",
-                start.as_secs(),
-                end.as_secs()
+                "a client was behind for {} s in the period from {} s ({name})",
+                backlog.as_secs(),
+                start.as_secs()
             ));
         }
     }
@@ -386,7 +367,8 @@ mod tests {
         ] {
             let start = Duration::from_secs(start);
             let results = Results::default();
-            record.periods.push(Period { name, tolerance, start, results, replication: None });
+            let backlog = Duration::ZERO;
+            record.periods.push(Period { name, tolerance, start, results, backlog, replication: None });
         }
         for second in (5..=4_450).step_by(5) {
             let mut results = Results::default();
@@ -456,27 +438,13 @@ mod tests {
         assert_problem(&record, "no node reported");
     }
 
-    /// Returns a run in which a fifth of the operations are 3 s late during each of the `spans`, in seconds.
-    fn run_behind(spans: &[Range<u64>]) -> Record {
+    #[test]
+    fn every_client_must_catch_up() {
         let mut record = run_with(|_, _| ());
-        for sample in &mut record.samples {
-            if spans.iter().any(|span| span.contains(&(sample.end.as_secs() - 1))) {
-                sample.results.latencies.record_n(3_000_000, 432).unwrap();
-            }
-        }
-        record
-    }
-
-    #[test]
-    fn clients_may_fall_behind_for_a_minute() {
-        assert_eq!(problems(&run_behind(&[100..160, 165..225]), u64::MAX), Vec::<String>::new());
-    }
-
-    #[test]
-    fn clients_must_catch_up() {
-        let record = run_behind(&[100..165, 4_000..4_450]);
-        assert_problem(&record, "from 100 s to 165 s");
-        assert_problem(&record, "from 4000 s to 4450 s");
+        record.periods[1].backlog = MAX_BACKLOG;
+        assert_eq!(problems(&record, u64::MAX), Vec::<String>::new());
+        record.periods[2].backlog = MAX_BACKLOG + Duration::from_secs(1);
+        assert_problem(&record, "a client was behind for 91 s");
     }
 
     #[test]
