@@ -76,14 +76,14 @@ enum Charge {
     None,
     /// The batch occupies an ordinary reader, also while it waits for the disk.
     Elapsed(Arc<BackgroundShare>),
-    /// The batch runs on a background thread, which may mostly wait for an idle core.
+    /// The batch runs on a background thread, which may mostly wait for other threads.
     CpuTime(Arc<BackgroundShare>),
 }
 
 /// The minimum share of time for which background scans run.
 ///
-/// Scans on idle cores count too. Each scan causes about as much work on the workers, so a share on top of the idle time would
-/// overload a node that had time to spare.
+/// Scans on background threads count too. Each scan causes about as much work on the workers, so a share on top of the idle
+/// time would overload a node that had time to spare.
 #[derive(Debug)]
 struct BackgroundShare {
     started_at: Instant,
@@ -362,7 +362,7 @@ impl ReaderPool {
             let work = move || match priority {
                 Priority::Foreground => queues.foreground.serve(|batch| batch.run(&store, &sizer)),
                 Priority::Background => {
-                    run_only_on_idle_cores();
+                    set_lowest_priority();
                     queues.background.serve(|batch| batch.run(&store, &sizer));
                 }
             };
@@ -495,7 +495,7 @@ impl ReadResults {
 }
 
 /// Lets any other thread preempt the current one at once. Does nothing on systems other than Linux.
-fn run_only_on_idle_cores() {
+fn set_lowest_priority() {
     #[cfg(target_os = "linux")]
     {
         use thread_priority::{NormalThreadSchedulePolicy, ThreadPriority, ThreadSchedulePolicy};
@@ -687,7 +687,7 @@ mod tests {
         use thread_priority::{NormalThreadSchedulePolicy, ThreadSchedulePolicy};
 
         let thread = std::thread::spawn(|| {
-            run_only_on_idle_cores();
+            set_lowest_priority();
             thread_priority::thread_schedule_policy()
         });
         let policy = thread.join().expect("no panic").expect("a policy");
@@ -697,7 +697,7 @@ mod tests {
     #[test]
     fn ordinary_readers_only_make_up_for_missing_idle_time() {
         const SCAN: Duration = Duration::from_millis(1);
-        // The scans on idle cores in every 100 ms, and those that the ordinary readers must add in 100 seconds.
+        // The scans on background threads in every 100 ms, and those that the ordinary readers must add in 100 seconds.
         for (idle_scans, expected) in [(0, 5_000_u32), (2, 3_000), (5, 0), (50, 0)] {
             let share = BackgroundShare::default();
             let mut ordinary_scans: u32 = 0;
