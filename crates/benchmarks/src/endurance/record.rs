@@ -1,5 +1,6 @@
 //! Records the results of operations and the resource usage of the nodes over time.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -121,6 +122,9 @@ pub(super) struct Usage {
     pub(super) disk_bytes: u64,
     #[serde(skip)]
     pub(super) open_files: u64,
+    /// The number of the engine's tables among the open files. It omits deleted tables, and counts each table once.
+    #[serde(skip)]
+    pub(super) open_tables: u64,
     pub(super) keys: u64,
     pub(super) object_bytes: u64,
     pub(super) engine_bytes: u64,
@@ -283,14 +287,25 @@ impl Recorder {
 impl ObservedNode {
     fn usage(&self) -> anyhow::Result<Usage> {
         let stats: Usage = serde_json::from_slice(&self.http.get("/stats")?.assert_status(200)?.body)?;
-        let open_files = std::fs::read_dir(format!("/proc/{}/fd", self.pid))?.count() as u64;
+        let tables = self.store.join("engine/tables").canonicalize()?;
+        let mut open_files = 0;
+        let mut open_tables = BTreeSet::new();
+        for descriptor in std::fs::read_dir(format!("/proc/{}/fd", self.pid))? {
+            // The node may have closed it meanwhile.
+            let Ok(path) = descriptor?.path().read_link() else { continue };
+            open_files += 1;
+            if path.starts_with(&tables) && path.exists() {
+                open_tables.insert(path);
+            }
+        }
+        let open_tables = open_tables.len() as u64;
         // That directory has the file that fills the disk.
         let files =
             std::fs::read_dir(&self.store)?.flatten().filter(|entry| entry.file_name() != "lost+found");
         let disk_bytes = files.map(|entry| disk_usage(&entry.path())).sum();
         let memory_bytes = peak_rss_bytes(self.pid)?;
         reset_peak_rss(self.pid)?;
-        Ok(Usage { memory_bytes, disk_bytes, open_files, ..stats })
+        Ok(Usage { memory_bytes, disk_bytes, open_files, open_tables, ..stats })
     }
 }
 

@@ -40,7 +40,7 @@ struct Baseline {
     data_bytes: u64,
 }
 
-const RESOURCES: [Resource; 6] = [
+const RESOURCES: [Resource; 7] = [
     Resource {
         name: "memory, bytes",
         measure: |usage| usage.memory_bytes,
@@ -58,9 +58,15 @@ const RESOURCES: [Resource; 6] = [
         measure: |usage| usage.disk_bytes.saturating_sub(usage.engine_bytes),
         limit: |_| FIXED_DISK_BYTES,
     },
+    // Their number rises and falls in the same cycles. A full table has more than 16 MB, and the upper levels have small ones.
     Resource {
-        name: "open files",
-        measure: |usage| usage.open_files,
+        name: "open tables",
+        measure: |usage| usage.open_tables,
+        limit: |Baseline { data_bytes, .. }| data_bytes / 16_000_000 + 100,
+    },
+    Resource {
+        name: "other open files",
+        measure: |usage| usage.open_files - usage.open_tables,
         limit: |Baseline { level, .. }| level + level / 10,
     },
     // One operation in ten leaves a tombstone or a key that expires. Even all of those are few beside the permanent keys.
@@ -377,7 +383,8 @@ mod tests {
                 memory_bytes: 200 * MB,
                 disk_bytes: 2_600 * MB,
                 engine_bytes: 2_500 * MB,
-                open_files: 700,
+                open_files: 215,
+                open_tables: 105,
                 keys: 525_000,
                 object_bytes: 2_100 * MB,
                 seen_set_bytes: 295_000,
@@ -426,7 +433,21 @@ mod tests {
 
     #[test]
     fn open_files_must_level_off() {
-        assert_problem(&run_with(|second, usage| usage.open_files = second), "open files");
+        assert_problem(&run_with(|second, usage| usage.open_files += second), "other open files");
+    }
+
+    #[test]
+    fn compactions_may_split_tables_within_a_limit() {
+        let run_with_more = |tables: u64| {
+            run_with(|second, usage| {
+                if second > 4_000 {
+                    usage.open_files += tables;
+                    usage.open_tables += tables;
+                }
+            })
+        };
+        assert_eq!(problems(&run_with_more(80), u64::MAX), Vec::<String>::new());
+        assert_problem(&run_with_more(130), "open tables");
     }
 
     #[test]
