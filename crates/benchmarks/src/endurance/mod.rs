@@ -103,8 +103,11 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
     let nodes: Vec<u32> = (0..operator.cluster.nodes()).map(|at| operator.cluster.node_pid(at)).collect();
     wait_until_idle_within(&nodes, STEP_TIMEOUT)?;
     let links = application.has_two_sites().then(|| sites::connect(&operator.cluster));
-    let warm_up_rate = measure_capacity(&mut clients).context("cannot warm up")?;
-    println!("{warm_up_rate:.0} operations per second during the warm-up");
+    // With two sites, a longer overload could leave a backlog on the link for the first event.
+    if !application.has_two_sites() {
+        let rate = measure_capacity(&mut clients).context("cannot warm up")?;
+        println!("{rate:.0} operations per second during the warm-up");
+    }
     let capacity = measure_capacity(&mut clients).context("cannot measure the capacity")?;
     // The backlog of that overload is not part of the run. The nodes may close idle connections meanwhile.
     wait_until_idle_within(&nodes, CALIBRATION_TIME)?;
