@@ -1,6 +1,5 @@
 //! Records the results of operations and the resource usage of the nodes over time.
 
-use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -122,7 +121,7 @@ pub(super) struct Usage {
     pub(super) disk_bytes: u64,
     #[serde(skip)]
     pub(super) open_files: u64,
-    /// The number of the engine's tables among the open files. It omits deleted tables, and counts each table once.
+    /// The number of open files that are tables of the engine and have not been deleted. Compactions open tables again.
     #[serde(skip)]
     pub(super) open_tables: u64,
     pub(super) keys: u64,
@@ -289,16 +288,15 @@ impl ObservedNode {
         let stats: Usage = serde_json::from_slice(&self.http.get("/stats")?.assert_status(200)?.body)?;
         let tables = self.store.join("engine/tables").canonicalize()?;
         let mut open_files = 0;
-        let mut open_tables = BTreeSet::new();
+        let mut open_tables = 0;
         for descriptor in std::fs::read_dir(format!("/proc/{}/fd", self.pid))? {
             // The node may have closed it meanwhile.
             let Ok(path) = descriptor?.path().read_link() else { continue };
             open_files += 1;
             if path.starts_with(&tables) && path.exists() {
-                open_tables.insert(path);
+                open_tables += 1;
             }
         }
-        let open_tables = open_tables.len() as u64;
         // That directory has the file that fills the disk.
         let files =
             std::fs::read_dir(&self.store)?.flatten().filter(|entry| entry.file_name() != "lost+found");

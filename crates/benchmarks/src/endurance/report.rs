@@ -58,11 +58,11 @@ const RESOURCES: [Resource; 7] = [
         measure: |usage| usage.disk_bytes.saturating_sub(usage.engine_bytes),
         limit: |_| FIXED_DISK_BYTES,
     },
-    // Their number rises and falls in the same cycles. A full table has more than 16 MB, and the upper levels have small ones.
+    // Their number rises and falls in the same cycles. The limit permits tables with a third of the full size on average.
     Resource {
         name: "open tables",
         measure: |usage| usage.open_tables,
-        limit: |Baseline { data_bytes, .. }| data_bytes / 16_000_000 + 100,
+        limit: |Baseline { data_bytes, .. }| data_bytes / 8_000_000 + 100,
     },
     Resource {
         name: "other open files",
@@ -446,8 +446,8 @@ mod tests {
                 }
             })
         };
-        assert_eq!(problems(&run_with_more(80), u64::MAX), Vec::<String>::new());
-        assert_problem(&run_with_more(130), "open tables");
+        assert_eq!(problems(&run_with_more(150), u64::MAX), Vec::<String>::new());
+        assert_problem(&run_with_more(260), "open tables");
     }
 
     #[test]
