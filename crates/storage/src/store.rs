@@ -1,9 +1,10 @@
 //! The `Store` handle, which creates, opens and closes a store, submits write batches, and reads rows.
 
 use std::collections::BTreeMap;
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 use std::sync::mpsc::{self, Sender};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
@@ -199,18 +200,24 @@ impl Store {
 
     /// Reads all rows in the engine of the store in `path`, which may be open. With fjall, also verifies their checksums.
     ///
+    /// Calls `on_read` with the size of each read in bytes, so that the caller can throttle or stop the check.
+    ///
     /// # Errors
     ///
-    /// Returns [`OpenError`] if a file is unreadable or corrupt.
-    pub fn check_files(path: &Path, supported: ClusterVersion) -> Result<(), OpenError> {
+    /// Returns [`OpenError`] if a file is unreadable or corrupt, or as soon as `on_read` fails.
+    pub fn check_files(
+        path: &Path,
+        supported: ClusterVersion,
+        on_read: impl FnMut(usize) -> io::Result<()>,
+    ) -> Result<(), OpenError> {
         let kind = Identity::read(&identity_path(path), supported)?.engine;
         match kind {
             #[cfg(feature = "fjall")]
             gramme_engine::EngineKind::Fjall => {
                 let number = Manifest::read(&crate::directory::manifest_path(path))?.engine;
-                Ok(gramme_engine::verify_tables(&crate::directory::engine_path(path, number))?)
+                Ok(gramme_engine::verify_tables(&crate::directory::engine_path(path, number), on_read)?)
             }
-            _ => UnreadableFile::find_all(path)
+            _ => UnreadableFile::find(path, |_| true, on_read)
                 .map_err(OpenError::io(path))?
                 .pop()
                 .map_or(Ok(()), |file| Err(file.into())),
@@ -218,24 +225,25 @@ impl Store {
     }
 
     /// Reads all tables of the store in `path`, which may be open, and records the corrupt ones. The next repair then
-    /// need not read the others. Does nothing unless the engine is fjall.
+    /// need not read the others. Does nothing unless the engine is fjall. Calls `on_read` like [`Self::check_files`].
     ///
     /// # Errors
     ///
-    /// Returns [`OpenError`] if a file cannot be read or written, or if `stop` is set during the search. Nothing is then
-    /// recorded, and the next repair reads all tables.
+    /// Returns [`OpenError`] if a file cannot be read or written, or as soon as `on_read` fails. Nothing is then recorded,
+    /// and the next repair reads all tables.
     #[cfg_attr(not(feature = "fjall"), expect(unused_variables, reason = "only fjall has tables"))]
     pub fn locate_corruption(
         path: &Path,
         supported: ClusterVersion,
-        stop: &AtomicBool,
+        on_read: impl FnMut(usize) -> io::Result<()>,
     ) -> Result<(), OpenError> {
         let kind = Identity::read(&identity_path(path), supported)?.engine;
         match kind {
             #[cfg(feature = "fjall")]
             gramme_engine::EngineKind::Fjall => {
                 let number = Manifest::read(&crate::directory::manifest_path(path))?.engine;
-                let ids = gramme_engine::suspect_tables(&crate::directory::engine_path(path, number), stop)?;
+                let ids =
+                    gramme_engine::suspect_tables(&crate::directory::engine_path(path, number), on_read)?;
                 crate::directory::write_suspect_tables(path, &ids).map_err(OpenError::io(path))
             }
             _ => Ok(()),

@@ -38,18 +38,23 @@ impl UnreadableFile {
     ///
     /// Returns any other error, after which it is unknown whether the files are readable.
     pub fn find_all(store: &Path) -> io::Result<Vec<Self>> {
-        Self::find(store, |_| true)
+        Self::find(store, |_| true, |_| Ok(()))
     }
 
-    /// Reads the files for which `is_suspect` returns `true` in full, and the first block of all others.
-    fn find(store: &Path, is_suspect: impl Fn(&Path) -> bool) -> io::Result<Vec<Self>> {
+    /// Reads the files for which `is_suspect` returns `true` in full, and the first block of all others. Calls `on_read`
+    /// with the size of each read.
+    pub(crate) fn find(
+        store: &Path,
+        is_suspect: impl Fn(&Path) -> bool,
+        mut on_read: impl FnMut(usize) -> io::Result<()>,
+    ) -> io::Result<Vec<Self>> {
         let mut found = Vec::new();
         let mut pending = list(store)?;
         pending.retain(|path| is_needed_to_open(path));
         while let Some(path) = pending.pop() {
             let mut offset = 0;
             let end = if is_suspect(&path) { u64::MAX } else { BLOCK_BYTES as u64 };
-            match read(&path, &mut offset, end) {
+            match read(&path, &mut offset, end, &mut on_read) {
                 Ok(children) => pending.extend(children),
                 Err(error) if Fault::of(&error) == Fault::Device => found.push(Self { path, offset, error }),
                 // An open store deletes files.
@@ -63,7 +68,7 @@ impl UnreadableFile {
     /// Repeats the read that failed, and returns `true` if the device still fails.
     #[must_use]
     pub fn persists(&self) -> bool {
-        read(&self.path, &mut self.offset.clone(), u64::MAX)
+        read(&self.path, &mut self.offset.clone(), u64::MAX, |_| Ok(()))
             .is_err_and(|error| Fault::of(&error) == Fault::Device)
     }
 
@@ -89,7 +94,7 @@ impl UnreadableFile {
     ) -> Result<(), OpenError> {
         let directory = Directory::lock(store)?;
         crate::versions::check_all(store, options.supported_version)?;
-        let files = Self::find(store, &is_approved).map_err(OpenError::io(store))?;
+        let files = Self::find(store, &is_approved, |_| Ok(())).map_err(OpenError::io(store))?;
         let Some(first) = files.first().filter(|_| files.iter().all(|file| is_approved(&file.path))) else {
             return Ok(());
         };
@@ -130,7 +135,12 @@ impl From<UnreadableFile> for OpenError {
 }
 
 /// Lists a directory, or reads a file from `offset` up to `end`, and advances `offset`.
-fn read(path: &Path, offset: &mut u64, end: u64) -> io::Result<Vec<PathBuf>> {
+fn read(
+    path: &Path,
+    offset: &mut u64,
+    end: u64,
+    mut on_read: impl FnMut(usize) -> io::Result<()>,
+) -> io::Result<Vec<PathBuf>> {
     if fs::metadata(path)?.is_dir() {
         return list(path);
     }
@@ -140,6 +150,7 @@ fn read(path: &Path, offset: &mut u64, end: u64) -> io::Result<Vec<PathBuf>> {
         && let count @ 1.. = file.read_at(&mut bytes, *offset)?
     {
         *offset += count as u64;
+        on_read(count)?;
     }
     Ok(Vec::new())
 }

@@ -4,9 +4,10 @@ mod common;
 
 use std::collections::BTreeSet;
 use std::fs;
+use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use common::{TestStore, copy_dir, flip, name, object, tables};
 use gramme_storage::{
@@ -363,7 +364,7 @@ fn repair_reads_other_tables_only_if_located_ones_are_not_enough() {
     for is_needed in [false, true] {
         let (mut fixture, old, new) = store_with_two_tables(400);
         flip(&new, |_| 200);
-        Store::locate_corruption(&fixture.path(), fixture.options.supported_version, &AtomicBool::new(false))
+        Store::locate_corruption(&fixture.path(), fixture.options.supported_version, |_| Ok(()))
             .expect("a search");
         flip(&old, |table| if is_needed { table.len() - 20 } else { table.len() / 2 });
         let opened = fixture.reopen_unchecked();
@@ -379,9 +380,41 @@ fn repair_reads_other_tables_only_if_located_ones_are_not_enough() {
 fn stopped_search_records_no_suspects() {
     let (fixture, _, new) = store_with_two_tables(400);
     flip(&new, |_| 200);
-    Store::locate_corruption(&fixture.path(), fixture.options.supported_version, &AtomicBool::new(true))
-        .expect_err("a stopped search");
+    Store::locate_corruption(&fixture.path(), fixture.options.supported_version, |_| {
+        Err(io::Error::other("stopped"))
+    })
+    .expect_err("a stopped search");
     assert!(!fixture.path().join("SUSPECTS").exists());
+}
+
+#[test]
+fn check_reports_its_reads_in_short_steps_and_can_be_stopped() {
+    for engine in [EngineKind::Fjall, EngineKind::Sled] {
+        let mut fixture = TestStore::new(engine);
+        for key in 0..6 {
+            fixture.put(&format!("key-{key}"), 500_000, true);
+        }
+        fixture.store().checkpoint();
+        let supported = fixture.options.supported_version;
+
+        let mut reads = Vec::new();
+        Store::check_files(&fixture.path(), supported, |bytes| {
+            reads.push(bytes);
+            Ok(())
+        })
+        .expect("an intact store");
+        assert!(reads.iter().sum::<usize>() >= 3_000_000, "{engine:?}: {reads:?}");
+        assert!(reads.iter().all(|bytes| *bytes <= 1 << 20), "{engine:?}: {reads:?}");
+
+        let mut count = 0;
+        let error = Store::check_files(&fixture.path(), supported, |_| {
+            count += 1;
+            Err(io::Error::other("stopped"))
+        })
+        .expect_err("a stopped check");
+        assert_eq!(count, 1);
+        assert_ne!(error.fault(), Fault::Corrupt);
+    }
 }
 
 #[test]
@@ -501,8 +534,9 @@ fn store_with_a_corrupt_table_keeps_checkpointing() {
     let mut fixture = TestStore::new(EngineKind::Fjall);
     fixture.put("large", 500_000, true);
     fixture.store().checkpoint();
-    let check_files =
-        |fixture: &TestStore| Store::check_files(&fixture.path(), fixture.options.supported_version);
+    let check_files = |fixture: &TestStore| {
+        Store::check_files(&fixture.path(), fixture.options.supported_version, |_| Ok(()))
+    };
     check_files(&fixture).expect("an intact store");
     flip(&tables(&fixture.path())[0], |table| table.len() / 2);
     assert!(check_files(&fixture).is_err_and(|error| error.fault() == Fault::Corrupt));

@@ -7,8 +7,6 @@ use std::fs::File;
 use std::io::{self, BufRead, BufReader};
 use std::ops::Bound;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
 
 use lsm_tree::table::Scanner;
 use lsm_tree::{CompressionType, Error, Slice, Table};
@@ -19,8 +17,6 @@ use super::table::{self, TableOpener, TableWriter};
 use super::{catch_panic, corrupt, fault};
 use crate::{EngineError, Fault};
 
-/// The time for which [`suspect_tables`] sleeps per byte that it reads, in nanoseconds. This limits it to 100 MB/s.
-const SEARCH_SLEEP_NS_PER_BYTE: u64 = 10;
 /// The type of an index block in its header.
 const INDEX_BLOCK: u8 = 1;
 
@@ -58,9 +54,10 @@ impl TableRepair {
     pub fn find(engine: &Path, suspects: &[u64]) -> Result<Self, EngineError> {
         let list = TableList::recover(engine).map_err(verification_error)?;
         let suspects = list.tables().into_iter().filter(|table| suspects.contains(&table.id));
-        let mut corrupt = corrupt_among(engine, suspects, device_checksum)?;
+        let checksum_of = |path: &Path| device_checksum(path, |_| Ok(()));
+        let mut corrupt = corrupt_among(engine, suspects, checksum_of)?;
         if corrupt.is_empty() {
-            corrupt = corrupt_among(engine, list.tables(), device_checksum)?;
+            corrupt = corrupt_among(engine, list.tables(), checksum_of)?;
         }
         Ok(Self { engine: engine.to_owned(), list, corrupt, copies: BTreeMap::new() })
     }
@@ -107,12 +104,17 @@ impl TableRepair {
 
 /// Reads the tables of an engine from the device, and verifies their checksums. The engine may be open.
 ///
+/// Calls `on_read` with the size of each read in bytes, so that the caller can throttle or stop the check.
+///
 /// # Errors
 ///
-/// Returns [`EngineError`] if a table is unreadable or corrupt.
-pub fn verify_tables(engine: &Path) -> Result<(), EngineError> {
+/// Returns [`EngineError`] if a table is unreadable or corrupt, or as soon as `on_read` fails.
+pub fn verify_tables(
+    engine: &Path,
+    mut on_read: impl FnMut(usize) -> io::Result<()>,
+) -> Result<(), EngineError> {
     let listed = || TableList::read(engine).map(|list| list.tables()).map_err(verification_error);
-    let found = corrupt_among(engine, listed()?, device_checksum)?;
+    let found = corrupt_among(engine, listed()?, |path| device_checksum(path, &mut on_read))?;
     // A concurrent compaction deletes the tables that it replaces.
     match listed()?.iter().find(|table| found.contains(table)) {
         Some(table) => {
@@ -124,15 +126,19 @@ pub fn verify_tables(engine: &Path) -> Result<(), EngineError> {
 
 /// Reads the tables of an engine, which may be open, and returns the suspects for [`TableRepair::find`].
 ///
-/// The reads are throttled, and do not drop cached pages. Damage that the page cache hides has not failed any read yet.
+/// Calls `on_read` like [`verify_tables`], but does not drop cached pages. Damage that the page cache hides has not failed
+/// any read yet.
 ///
 /// # Errors
 ///
-/// Returns [`EngineError`] if a read fails, if the table list is corrupt, or as soon as `stop` is set.
-pub fn suspect_tables(engine: &Path, stop: &AtomicBool) -> Result<Vec<u64>, EngineError> {
+/// Returns [`EngineError`] if a read fails, if the table list is corrupt, or as soon as `on_read` fails.
+pub fn suspect_tables(
+    engine: &Path,
+    mut on_read: impl FnMut(usize) -> io::Result<()>,
+) -> Result<Vec<u64>, EngineError> {
     let list = TableList::read(engine).map_err(verification_error)?;
     let corrupt =
-        corrupt_among(engine, list.tables(), |path| paced_checksum(path, stop, std::thread::sleep))?;
+        corrupt_among(engine, list.tables(), |path| file_checksum(File::open(path)?, &mut on_read))?;
     Ok(corrupt.iter().map(|table| table.id).collect())
 }
 
@@ -144,7 +150,7 @@ fn verification_error(error: io::Error) -> EngineError {
 fn corrupt_among(
     engine: &Path,
     tables: impl IntoIterator<Item = ListedTable>,
-    checksum_of: impl Fn(&Path) -> io::Result<u128>,
+    mut checksum_of: impl FnMut(&Path) -> io::Result<u128>,
 ) -> Result<Vec<ListedTable>, EngineError> {
     let mut corrupt = Vec::new();
     for table in tables {
@@ -157,20 +163,12 @@ fn corrupt_among(
     Ok(corrupt)
 }
 
-fn device_checksum(path: &Path) -> io::Result<u128> {
+fn device_checksum(path: &Path, on_read: impl FnMut(usize) -> io::Result<()>) -> io::Result<u128> {
     let file = File::open(path)?;
     // The page cache may still have bytes that the device has lost.
     #[cfg(target_os = "linux")]
     let _ = rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::DontNeed);
-    file_checksum(file, |_| Ok(()))
-}
-
-fn paced_checksum(path: &Path, stop: &AtomicBool, mut sleep: impl FnMut(Duration)) -> io::Result<u128> {
-    let pace = |bytes: usize| {
-        sleep(Duration::from_nanos(bytes as u64 * SEARCH_SLEEP_NS_PER_BYTE));
-        if stop.load(Ordering::Acquire) { Err(io::Error::other("the search was stopped")) } else { Ok(()) }
-    };
-    file_checksum(File::open(path)?, pace)
+    file_checksum(file, on_read)
 }
 
 /// Returns the checksum of a file, and calls `on_read` with the size of each read.
@@ -249,35 +247,5 @@ fn unless_corrupt<T>(result: lsm_tree::Result<T>) -> lsm_tree::Result<Option<T>>
     match result {
         Err(error) if fault(&error) != Fault::Corrupt => Err(error),
         result => Ok(result.ok()),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use std::fs;
-
-    use super::*;
-
-    #[test]
-    fn search_sleeps_in_short_steps_for_ten_seconds_per_gigabyte() {
-        let directory = tempfile::tempdir().expect("a directory");
-        let path = directory.path().join("table");
-        fs::write(&path, vec![7_u8; 3_000_000]).expect("a file");
-        let mut sleeps = Vec::new();
-        let checksum =
-            paced_checksum(&path, &AtomicBool::new(false), |time| sleeps.push(time)).expect("a checksum");
-        assert_eq!(checksum, device_checksum(&path).expect("a checksum"));
-        assert!(sleeps.len() >= 3);
-        assert_eq!(sleeps.iter().sum::<Duration>(), Duration::from_millis(30));
-    }
-
-    #[test]
-    fn stopped_search_reads_no_further() {
-        let directory = tempfile::tempdir().expect("a directory");
-        let path = directory.path().join("table");
-        fs::write(&path, vec![7_u8; 3_000_000]).expect("a file");
-        let mut reads = 0;
-        paced_checksum(&path, &AtomicBool::new(true), |_| reads += 1).expect_err("a stopped search");
-        assert_eq!(reads, 1);
     }
 }

@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use gramme_admin::health_check::CheckCode;
@@ -51,8 +52,15 @@ fn unreadable_block_heals_only_when_the_other_owners_can_read() -> anyhow::Resul
         break_block(shim, &table, 100_000)?;
         shim.restart(&mut cluster, at, &[])?;
     }
+    // The check of the healthy node must still be running when a damaged node refuses its own.
+    let slow = Shim::build()?;
+    cluster.stop(2, Signal::TERM)?;
+    slow.restart(&mut cluster, 2, &[])?;
     wait_for_check(&cluster, 2, "--discard-unreadable")?;
+    slow.delay_files("/tables/", Duration::ZERO, Duration::from_millis(500))?;
     (0..2).try_for_each(|at| wait_for_log(&cluster, at, "has disk errors too"))?;
+    wait_for_log(&cluster, 2, "stopped verifying the files")?;
+    slow.repair_disk();
     shims[1].repair_disk();
     wait_until_healed(&cluster)?;
     wait_for_log(&cluster, 0, "the store needs a repair; shutting down")?;

@@ -4,8 +4,11 @@
 //! failing, the node requests a disk check from every other node that owns partitions, and discards the unreadable blocks
 //! only if all checks succeed. It connects as a client, so that this also works while its store cannot be opened.
 //! In the same way, a node that cannot open its store reports the reason to the other members.
+//!
+//! A disk check reads the whole store on all healthy replicas at once, so no request can avoid it. It is therefore throttled.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -50,6 +53,12 @@ const MAX_BACKOFF: Duration = Duration::from_secs(6 * 3_600);
 const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 /// How long such a report stays valid.
 const REPORT_LIFETIME: Duration = Duration::from_secs(60);
+/// The shortest pause of a throttled reader per byte that it has read, in nanoseconds. This limits it to 100 MB/s.
+const PAUSE_NS_PER_BYTE: u64 = 10;
+/// The ratio of such a pause to the duration of the read. This leaves a slow or busy disk most of its time for clients.
+const PAUSE_FACTOR: u32 = 3;
+/// The longest such pause. A read can take arbitrarily long if the disk or the process stalls.
+const MAX_PAUSE: Duration = Duration::from_secs(1);
 
 /// The readability of the store's files, as observed by the monitor thread.
 #[derive(Debug, PartialEq, Eq)]
@@ -105,7 +114,7 @@ impl DiskMonitor {
         self.state.lock()
     }
 
-    /// Waits until the search for corrupt tables has ended. Once the node is stopping, that takes at most one read.
+    /// Waits until the search for corrupt tables has ended. Once the node is stopping, that takes at most one read and its pause.
     pub(super) fn join_search(&self) {
         // The panic hook has already reported a panic of the thread.
         let _ = self.search.lock().take().map(thread::JoinHandle::join);
@@ -323,7 +332,7 @@ fn search_tables(shared: &Shared) {
     let result = Store::locate_corruption(
         &shared.config.data_dir,
         gramme_config::supported_version(),
-        &shared.stopping,
+        throttle(|| shared.stopping.load(Ordering::Acquire)),
     );
     if shared.stopping.load(Ordering::Acquire) {
         return;
@@ -332,6 +341,21 @@ fn search_tables(shared: &Shared) {
         tracing::warn!(%error, "cannot locate the corrupt tables; the repair will read all tables");
     }
     shared.disk_monitor.has_searched.store(true, Ordering::Release);
+}
+
+/// Returns a callback that pauses after each read of the store's files, and fails once `should_stop` returns `true`.
+fn throttle(should_stop: impl Fn() -> bool) -> impl FnMut(usize) -> io::Result<()> {
+    let mut resumed_at = Instant::now();
+    move |bytes| {
+        thread::sleep(pause_after_read(bytes, resumed_at.elapsed()));
+        resumed_at = Instant::now();
+        if should_stop() { Err(io::Error::other("the reader was stopped")) } else { Ok(()) }
+    }
+}
+
+fn pause_after_read(bytes: usize, duration: Duration) -> Duration {
+    let shortest = Duration::from_nanos(bytes as u64 * PAUSE_NS_PER_BYTE);
+    (duration * PAUSE_FACTOR).max(shortest).min(MAX_PAUSE)
 }
 
 /// Deletes the files that repairs have kept, if their space is needed and other nodes have their data.
@@ -431,8 +455,11 @@ async fn check_other_owners(config: &Config) -> anyhow::Result<()> {
         others.extend(layout.read_owners(partition).filter(|owner| *owner != local));
     }
     // Connect to all owners first: a disk check is expensive, and useless while another owner is down.
-    let owners = try_join_all(others.into_iter().map(|node| peers.connect(node))).await?;
-    try_join_all(owners.into_iter().map(Peer::check_disk)).await.map(drop)
+    let mut owners = try_join_all(others.into_iter().map(|node| peers.connect(node))).await?;
+    let result = try_join_all(owners.iter_mut().map(Peer::check_disk)).await;
+    // After one failure, this stops the other checks.
+    join_all(owners.iter().map(|owner| owner.endpoint.close())).await;
+    result.map(drop)
 }
 
 /// The cluster state that is available without the store.
@@ -481,7 +508,7 @@ struct Peer {
 
 impl Peer {
     /// Sends a request, and waits until the node replies or closes the connection.
-    async fn call(mut self, request: &ClientMessage) -> anyhow::Result<ClientMessage> {
+    async fn call(&mut self, request: &ClientMessage) -> anyhow::Result<ClientMessage> {
         let header = FrameHeader { kind: Kind::Request, method: request.method(), id: 1, ttl: 0 };
         self.connection.send_with(Priority::Foreground, header, |out| request.encode(out))?;
         let frame = loop {
@@ -496,7 +523,7 @@ impl Peer {
         Ok(ClientMessage::decode(frame.method, frame.body, gramme_config::supported_version())?)
     }
 
-    async fn check_disk(self) -> anyhow::Result<()> {
+    async fn check_disk(&mut self) -> anyhow::Result<()> {
         let node = self.connection.role_id();
         let reply = self.call(&ClientMessage::CheckDisk(CheckDisk {})).await?;
         ensure!(
@@ -507,7 +534,7 @@ impl Peer {
     }
 }
 
-/// Verifies all of this node's files for another node, and replies when that is done.
+/// Verifies all of this node's files for another node, and replies when that is done. Stops if that node disconnects.
 pub(super) fn check_for_peer(shared: &Arc<Shared>, connection: &Connection, id: u64) {
     let shared = Arc::clone(shared);
     let asker = connection.clone();
@@ -520,12 +547,18 @@ pub(super) fn check_for_peer(shared: &Arc<Shared>, connection: &Connection, id: 
                 && monitor.pending_repair().is_none()
         };
         let is_readable = || {
-            let Err(error) = Store::check_files(&shared.config.data_dir, gramme_config::supported_version())
+            let node = asker.role_id();
+            tracing::info!(%node, "verifying all files, because another node cannot read its copy");
+            let on_read = throttle(|| asker.is_closed());
+            let Err(error) =
+                Store::check_files(&shared.config.data_dir, gramme_config::supported_version(), on_read)
             else {
                 return true;
             };
             if error.fault() == Fault::Corrupt {
                 *monitor.corruption.lock() = Some(error.to_string());
+            } else if error.fault() != Fault::Device && asker.is_closed() {
+                tracing::info!(%node, "stopped verifying the files, because the other node no longer waits");
             } else if let state @ DiskState::Readable { .. } = &mut *monitor.state() {
                 *state = DiskState::Suspect;
             }
@@ -538,5 +571,18 @@ pub(super) fn check_for_peer(shared: &Arc<Shared>, connection: &Connection, id: 
     };
     if thread::Builder::new().name("disk-check".to_owned()).spawn(check).is_err() {
         connection.close("cannot check the disk");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn throttled_reader_leaves_most_of_any_disk_to_clients() {
+        // The duration of a read of 1 MB, and the pause after it.
+        for (read_ms, pause_ms) in [(0, 10), (3, 10), (8, 24), (200, 600), (3_600_000, 1_000)] {
+            assert_eq!(pause_after_read(1_000_000, Duration::from_millis(read_ms)).as_millis(), pause_ms);
+        }
     }
 }
