@@ -19,7 +19,7 @@ pub(super) const NO_EVENT: &str = "No event";
 /// The number of failures of each kind that are printed in one period.
 const MAX_PRINTED: u64 = 5;
 /// An operation is late if it ends at least this long after it was due.
-const LATE: Duration = Duration::from_secs(1);
+pub(super) const LATE: Duration = Duration::from_secs(1);
 
 /// The failures that clients may see during a period. A wrong reply is never tolerated.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -286,30 +286,68 @@ impl Recorder {
 impl ObservedNode {
     fn usage(&self) -> anyhow::Result<Usage> {
         let stats: Usage = serde_json::from_slice(&self.http.get("/stats")?.assert_status(200)?.body)?;
-        let tables = self.store.join("engine/tables").canonicalize()?;
-        let mut open_files = 0;
-        let mut open_tables = 0;
-        for descriptor in std::fs::read_dir(format!("/proc/{}/fd", self.pid))? {
-            // The node may have closed it meanwhile.
-            let Ok(path) = descriptor?.path().read_link() else { continue };
-            open_files += 1;
-            if path.starts_with(&tables) && path.exists() {
-                open_tables += 1;
-            }
-        }
+        let open_files = OpenFiles::count(self.pid, &self.store)?;
         // That directory has the file that fills the disk.
         let files =
             std::fs::read_dir(&self.store)?.flatten().filter(|entry| entry.file_name() != "lost+found");
         let disk_bytes = files.map(|entry| disk_usage(&entry.path())).sum();
         let memory_bytes = peak_rss_bytes(self.pid)?;
         reset_peak_rss(self.pid)?;
-        Ok(Usage { memory_bytes, disk_bytes, open_files, open_tables, ..stats })
+        Ok(Usage {
+            memory_bytes,
+            disk_bytes,
+            open_files: open_files.all,
+            open_tables: open_files.tables,
+            ..stats
+        })
+    }
+}
+
+/// The numbers of a process's file descriptors.
+#[derive(Default)]
+struct OpenFiles {
+    all: u64,
+    tables: u64,
+}
+
+impl OpenFiles {
+    fn count(pid: u32, store: &Path) -> std::io::Result<Self> {
+        let store = store.canonicalize()?;
+        let mut count = Self::default();
+        for descriptor in std::fs::read_dir(format!("/proc/{pid}/fd"))? {
+            // The node may have closed it meanwhile.
+            let Ok(path) = descriptor?.path().read_link() else { continue };
+            count.all += 1;
+            // A repair can replace the engine's directory with one of another name.
+            let is_table =
+                path.starts_with(&store) && path.parent().is_some_and(|parent| parent.ends_with("tables"));
+            if is_table && path.exists() {
+                count.tables += 1;
+            }
+        }
+        Ok(count)
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[cfg(target_os = "linux")]
+    #[test]
+    fn open_tables_exclude_deleted_ones() -> std::io::Result<()> {
+        let store = tempfile::tempdir()?;
+        let tables = store.path().join("engine-1/tables");
+        std::fs::create_dir_all(&tables)?;
+        let _table = std::fs::File::create(tables.join("1"))?;
+        let _deleted = std::fs::File::create(tables.join("2"))?;
+        let _other = std::fs::File::create(store.path().join("MANIFEST"))?;
+        std::fs::remove_file(tables.join("2"))?;
+        let count = OpenFiles::count(std::process::id(), store.path())?;
+        assert_eq!(count.tables, 1);
+        assert!(count.all >= 3);
+        Ok(())
+    }
 
     #[test]
     fn backlog_lasts_until_an_operation_is_on_time() {

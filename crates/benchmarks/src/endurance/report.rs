@@ -8,7 +8,7 @@ use plotters::coord::Shift;
 use plotters::prelude::*;
 use xtask::run::markdown;
 
-use super::record::{NO_EVENT, Period, Record, Replication, Results, Sample, Tolerance, Usage};
+use super::record::{LATE, NO_EVENT, Period, Record, Replication, Results, Sample, Tolerance, Usage};
 
 /// The shortest final period that shows a trend. In a shorter one, the nodes are still settling after the last event.
 const MIN_FINAL_PERIOD: Duration = Duration::from_secs(600);
@@ -151,7 +151,7 @@ pub(super) fn resources(record: &Record) -> String {
     let trends = trends(record);
     if trends.is_empty() {
         return format!(
-            "{peaks}\n\nThe final period was too short to check that the use of resources levels off."
+            "{peaks}\n\nThe run did not end with enough time without events to check that resources level off."
         );
     }
     let mut table = markdown(["median at the end of the run", "earlier", "later", "limit"]);
@@ -256,6 +256,14 @@ pub(super) fn problems(record: &Record, memory_budget_bytes: u64) -> Vec<String>
         if count > 0 {
             problems
                 .push(format!("{count} operations must not have failed from {} s ({name})", start.as_secs()));
+        }
+        // An outage of all nodes can be shorter than the longest backlog, and clients that wait for it fail rarely.
+        let median_ms = results.quantile_ms(0.5);
+        if median_ms >= LATE.as_secs_f64() * 1e3 {
+            problems.push(format!(
+                "the median latency was {median_ms:.0} ms from {} s ({name})",
+                start.as_secs()
+            ));
         }
         if *backlog > MAX_BACKLOG {
             problems.push(format!(
@@ -466,6 +474,16 @@ mod tests {
         assert_eq!(problems(&record, u64::MAX), Vec::<String>::new());
         record.periods[2].backlog = MAX_BACKLOG + Duration::from_secs(1);
         assert_problem(&record, "a client was behind for 91 s");
+    }
+
+    #[test]
+    fn most_operations_must_be_on_time() {
+        let mut record = run_with(|_, _| ());
+        record.periods[1].results.latencies.record_n(2_000, 100).unwrap();
+        record.periods[1].results.latencies.record_n(15_000_000, 90).unwrap();
+        assert_eq!(problems(&record, u64::MAX), Vec::<String>::new());
+        record.periods[1].results.latencies.record_n(15_000_000, 20).unwrap();
+        assert_problem(&record, "the median latency");
     }
 
     #[test]
