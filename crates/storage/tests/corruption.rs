@@ -417,6 +417,22 @@ fn check_reports_its_reads_in_short_steps_and_can_be_stopped() {
     }
 }
 
+/// Otherwise, a check that is stopped later would lose its finding.
+#[test]
+fn check_ends_at_the_first_corrupt_table() {
+    let (fixture, old, new) = store_with_two_tables(400);
+    flip(&old, |_| 200);
+    flip(&new, |_| 200);
+    let mut total = 0;
+    let result = Store::check_files(&fixture.path(), fixture.options.supported_version, |bytes| {
+        total += bytes as u64;
+        Ok(())
+    });
+    assert!(result.is_err_and(|error| error.fault() == Fault::Corrupt));
+    let sizes = [old, new].map(|table| fs::metadata(table).expect("a table").len());
+    assert!(sizes.contains(&total), "{total} bytes of {sizes:?}");
+}
+
 #[test]
 fn mismatch_after_partial_verification_causes_another_repair() {
     let (mut fixture, _, new) = store_with_two_tables(400);

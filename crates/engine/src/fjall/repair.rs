@@ -108,20 +108,21 @@ impl TableRepair {
 ///
 /// # Errors
 ///
-/// Returns [`EngineError`] if a table is unreadable or corrupt, or as soon as `on_read` fails.
+/// Returns [`EngineError`] as soon as a table is unreadable or corrupt, or `on_read` fails.
 pub fn verify_tables(
     engine: &Path,
     mut on_read: impl FnMut(usize) -> io::Result<()>,
 ) -> Result<(), EngineError> {
     let listed = || TableList::read(engine).map(|list| list.tables()).map_err(verification_error);
-    let found = corrupt_among(engine, listed()?, |path| device_checksum(path, &mut on_read))?;
-    // A concurrent compaction deletes the tables that it replaces.
-    match listed()?.iter().find(|table| found.contains(table)) {
-        Some(table) => {
-            Err(verification_error(corrupt(&table::path(engine, table.id), "the table is corrupt")))
+    for table in listed()? {
+        let is_intact =
+            corrupt_among(engine, [table], |path| device_checksum(path, &mut on_read))?.is_empty();
+        // A concurrent compaction deletes the tables that it replaces.
+        if !is_intact && listed()?.contains(&table) {
+            return Err(verification_error(corrupt(&table::path(engine, table.id), "the table is corrupt")));
         }
-        None => Ok(()),
     }
+    Ok(())
 }
 
 /// Reads the tables of an engine, which may be open, and returns the suspects for [`TableRepair::find`].
@@ -173,6 +174,9 @@ fn device_checksum(path: &Path, on_read: impl FnMut(usize) -> io::Result<()>) ->
 
 /// Returns the checksum of a file, and calls `on_read` with the size of each read.
 fn file_checksum(file: File, mut on_read: impl FnMut(usize) -> io::Result<()>) -> io::Result<u128> {
+    // Readahead would keep the device busy while `on_read` pauses.
+    #[cfg(target_os = "linux")]
+    let _ = rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::Random);
     let mut file = BufReader::with_capacity(1 << 20, file);
     let mut hasher = Xxh3::new();
     while !file.fill_buf()?.is_empty() {

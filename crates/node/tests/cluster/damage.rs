@@ -86,6 +86,28 @@ fn unreadable_log_block_heals_although_the_store_cannot_open() -> anyhow::Result
 }
 
 #[test]
+fn node_whose_disk_recovers_does_not_wait_for_the_other_owners() -> anyhow::Result<()> {
+    supervise!();
+    let broken = Shim::build()?;
+    let slow = Shim::build()?;
+    let mut cluster = filled_cluster(3)?;
+    cluster.stop(1, Signal::TERM)?;
+    slow.restart(&mut cluster, 1, &[])?;
+    cluster.wait_until_ready()?;
+    cluster.kill(0)?;
+    break_block(&broken, &cluster.node_dir(0).join("data/log/0000000000000001.log"), 400_000)?;
+    slow.delay_files("/tables/", Duration::ZERO, Duration::MAX)?;
+    broken.restart(&mut cluster, 0, &[])?;
+    wait_for_log(&cluster, 1, "verifying all files")?;
+    broken.repair_disk();
+    wait_for_all_keys(&cluster, 0)?;
+    slow.repair_disk();
+    cluster.wait_until_ready()?;
+    ensure!(!quarantine(&cluster, 0).exists(), "the node has discarded files");
+    Ok(())
+}
+
+#[test]
 fn unreadable_manifest_is_restored_from_its_copy() -> anyhow::Result<()> {
     supervise!();
     let shim = Shim::build()?;

@@ -17,7 +17,7 @@ use std::sync::mpsc::RecvTimeoutError;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, anyhow, bail, ensure};
 use futures_util::future::{join_all, try_join_all};
 use gramme_config::certificates;
 use gramme_config::config::Config;
@@ -33,7 +33,8 @@ use gramme_wire::ClientMessage;
 use gramme_wire::client::{CheckDisk, CheckDiskReply, ReportRepair, RingReply};
 use gramme_wire::peer::PendingRepair;
 use parking_lot::{Mutex, MutexGuard};
-use tokio::sync::mpsc;
+use tokio::sync::oneshot::error::TryRecvError;
+use tokio::sync::{mpsc, oneshot};
 
 use super::disk::{self, Disk};
 use super::frames::try_reply;
@@ -45,7 +46,11 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const GRACE_PERIOD: Duration = Duration::from_secs(30);
 /// The shortest pause between two rounds of such requests.
 const MIN_BACKOFF: Duration = Duration::from_secs(10);
-/// The ratio of the pause after a check of all files to its duration.
+/// The longest such pause. It can be much shorter than a round, because the other owners throttle their checks.
+const MAX_ROUND_BACKOFF: Duration = Duration::from_secs(600);
+/// How long the result of a successful round stays valid.
+const APPROVAL_LIFETIME: Duration = Duration::from_secs(600);
+/// The ratio of the pause after a check of this node's files to its duration.
 const BACKOFF_FACTOR: u32 = 10;
 /// The longest backoff. A check can take arbitrarily long if the disk or the process stalls.
 const MAX_BACKOFF: Duration = Duration::from_secs(6 * 3_600);
@@ -191,7 +196,7 @@ const fn needs_space(bytes: u64) -> PendingRepair {
 pub(super) fn open_store(shared: &Arc<Shared>, options: Options) -> anyhow::Result<OpenedStore> {
     let config = &shared.config;
     let monitor = &shared.disk_monitor;
-    let mut owners = OtherOwners { ask_at: Instant::now() };
+    let mut owners = OtherOwners::Idle { ask_at: Instant::now() };
     let mut reporter = Reporter::default();
     let mut approved = config.discard_unreadable.clone();
     let mut is_commanded = approved.contains(&config.data_dir);
@@ -284,7 +289,7 @@ pub(super) fn run(shared: &Arc<Shared>) {
     let config = &shared.config;
     let monitor = &shared.disk_monitor;
     let is_running = || !shared.stopping.load(Ordering::Acquire);
-    let mut owners = OtherOwners { ask_at: Instant::now() };
+    let mut owners = OtherOwners::Idle { ask_at: Instant::now() };
     let mut check_at = Instant::now();
     while is_running() {
         thread::sleep(POLL_INTERVAL);
@@ -397,7 +402,7 @@ impl Unreadable {
             "{first}; nothing was discarded. Waiting until the disk works again, or until the other owners have read \
              their own copies. To give up the unreadable blocks instead, start the node once with --discard-unreadable"
         );
-        Some(Self { files, owners: OtherOwners { ask_at: Instant::now() + GRACE_PERIOD } })
+        Some(Self { files, owners: OtherOwners::Idle { ask_at: Instant::now() + GRACE_PERIOD } })
     }
 
     fn into_paths(self) -> Vec<PathBuf> {
@@ -412,21 +417,63 @@ impl Unreadable {
     }
 }
 
-struct OtherOwners {
-    ask_at: Instant,
+/// The disk checks that this node requests. Dropping this stops them.
+enum OtherOwners {
+    Idle {
+        ask_at: Instant,
+    },
+    /// A thread waits for the replies, and sends the time at which all checks had succeeded.
+    Checking {
+        started_at: Instant,
+        result: oneshot::Receiver<anyhow::Result<Instant>>,
+    },
 }
 
 impl OtherOwners {
-    /// Requests disk checks from the other owners, except during the backoff. Blocks while they read their files.
+    /// Requests disk checks from the other owners, except during the backoff, and returns `true` once if all have succeeded.
+    ///
+    /// The checks can take hours. This does not block, so that the caller notices if it no longer needs them.
     fn have_read_their_copies(&mut self, config: &Config) -> bool {
-        let started_at = Instant::now();
-        if started_at < self.ask_at {
-            return false;
+        match self {
+            Self::Idle { ask_at } => {
+                if Instant::now() >= *ask_at {
+                    *self =
+                        Self::Checking { started_at: Instant::now(), result: start_checks(config.clone()) };
+                }
+                false
+            }
+            Self::Checking { started_at, result } => {
+                let result = match result.try_recv() {
+                    Ok(result) => result,
+                    Err(TryRecvError::Empty) => return false,
+                    Err(TryRecvError::Closed) => Err(anyhow!("no thread could request the disk checks")),
+                };
+                let backoff = (started_at.elapsed() * 2).clamp(MIN_BACKOFF, MAX_ROUND_BACKOFF);
+                *self = Self::Idle { ask_at: Instant::now() + backoff };
+                result
+                    .inspect_err(|error| tracing::warn!("keeping the damaged files, because {error:#}"))
+                    .is_ok_and(|approved_at| approved_at.elapsed() < APPROVAL_LIFETIME)
+            }
         }
-        let result = block_on(check_other_owners(config));
-        self.ask_at = Instant::now() + (started_at.elapsed() * 2).clamp(MIN_BACKOFF, MAX_BACKOFF);
-        result.inspect_err(|error| tracing::warn!("keeping the damaged files, because {error:#}")).is_ok()
     }
+}
+
+/// Runs [`check_other_owners`] on its own thread, until it ends or the receiver is dropped.
+fn start_checks(config: Config) -> oneshot::Receiver<anyhow::Result<Instant>> {
+    let (mut sender, receiver) = oneshot::channel();
+    let request = move || {
+        let result = block_on(async {
+            tokio::select! {
+                result = check_other_owners(&config) => result,
+                // The other owners stop when their connections time out.
+                () = sender.closed() => bail!("the checks are no longer needed"),
+            }
+        });
+        let _ = sender.send(result.map(|()| Instant::now()));
+    };
+    // A failure drops the sender, which the receiver reports.
+    let _ = thread::Builder::new().name("disk-check-request".to_owned()).spawn(request);
+    receiver
 }
 
 fn block_on(future: impl Future<Output = anyhow::Result<()>>) -> anyhow::Result<()> {
