@@ -26,10 +26,12 @@ use crate::{Codec, DecodeError};
 pub struct ClusterVersion(pub u8);
 
 impl ClusterVersion {
-    /// The formats of release 0.1.0.
+    /// The formats of commit 79679427, the first release.
     pub const FIRST: Self = Self(1);
+    /// The formats that were added after the first release.
+    pub const SECOND: Self = Self(2);
     /// The newest formats of this release.
-    pub const LATEST: Self = Self(1);
+    pub const LATEST: Self = Self::SECOND;
     /// A version that no release has yet, with which tests exercise upgrades and downgrades.
     #[doc(hidden)]
     pub const TEST_NEXT: Self = Self(Self::LATEST.0 + 1);

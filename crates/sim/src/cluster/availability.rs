@@ -263,7 +263,7 @@ impl Cluster {
         let members: Vec<_> = (0..zones.len()).map(member).collect();
         let Settings { replicas, depth, .. } = self.settings;
         self.layout = match plan(&PlanRequest::new(&members, replicas, depth)) {
-            Ok(planned) => planned.layout,
+            Ok(planned) => planned.layout.with_cluster_version(super::versions::OLD),
             Err(error) => unreachable!("there are N nodes: {error}"),
         };
         self.initial_layout = self.layout.clone();

@@ -511,7 +511,7 @@ fn initial_layout(&Settings { seed, nodes, replicas, depth, faults, .. }: &Setti
     };
     let members: Vec<_> = (0..initial_members).map(|node| Member::new(id_of(node))).collect();
     match plan(&PlanRequest::new(&members, replicas, depth)) {
-        Ok(planned) => planned.layout,
+        Ok(planned) => planned.layout.with_cluster_version(versions::OLD),
         Err(error) => unreachable!("there are at least N nodes: {error}"),
     }
 }

@@ -39,6 +39,7 @@ impl Cluster {
         let alone = |version| {
             let depth = initial_layout.depth();
             Layout::new(version, depth, 1, vec![Member::new(id_of(node))], &vec![0; 1 << depth])
+                .map(|layout| layout.with_cluster_version(initial_layout.cluster_version()))
         };
         let (Ok(first), Ok(later)) = (alone(1), alone(self.layout.version() + VERSIONS_AHEAD)) else {
             return;
