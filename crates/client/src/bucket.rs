@@ -529,7 +529,7 @@ impl Put<'_> {
     ///
     /// Start the name with `x-gramme-meta-` to make the header visible to HTTP clients. Other names that start with
     /// `x-gramme-` or `x-riak-` are reserved, except for the alias `x-riak-meta-`. With such a name, the write fails
-    /// with [`Error::InvalidHeaders`].
+    /// with [`Error::InvalidHeaders`]. It also does with more than 44 visible headers, or more than 7 KiB of them.
     pub fn header(mut self, name: &str, value: &str) -> Self {
         let name = to_bytes(name.to_ascii_lowercase());
         self.headers.retain(|(other, _)| *other != name);
@@ -734,7 +734,7 @@ impl<'a> IntoFuture for Put<'a> {
 
 fn put_op(headers: &[(Bytes, Bytes)], value: &[u8]) -> Result<WriteOp, Error> {
     let headers: Vec<(&[u8], &[u8])> = headers.iter().map(|(name, value)| (&name[..], &value[..])).collect();
-    Ok(WriteOp::Put(Content::new(&headers, value)?))
+    Ok(WriteOp::Put(Content::for_new_write(&headers, value)?))
 }
 
 pub(crate) fn decode(object: &MessageView) -> Result<VisibleObject, Error> {

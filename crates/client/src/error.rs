@@ -27,7 +27,7 @@ pub enum Error {
     /// The length of the bucket or key is invalid. Nothing was sent.
     #[error(transparent)]
     InvalidKey(#[from] KeyError),
-    /// The headers to be stored with the value are too long, or one has a reserved name. Nothing was sent.
+    /// The headers to be stored with the value are too many or too long, or one has a reserved name. Nothing was sent.
     #[error(transparent)]
     InvalidHeaders(#[from] ContentError),
     /// No node could be reached. Nothing was sent.

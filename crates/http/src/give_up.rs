@@ -13,7 +13,7 @@ use tokio::io::AsyncWriteExt;
 
 use crate::error::{self, HttpError};
 use crate::watch::SharedStream;
-use crate::{auth, origin};
+use crate::{auth, render};
 
 /// The timeout for writing the response to the socket's buffer.
 pub(crate) const RESPONSE_TIMEOUT: Duration = Duration::from_millis(250);
@@ -109,7 +109,7 @@ impl OpenRequest {
 impl Unanswered {
     async fn encode(self, error: HttpError) -> Vec<u8> {
         let (mut parts, body) = error.render(self.wants_text).into_parts();
-        origin::add_security_headers(&mut parts.headers);
+        render::add_common_headers(&mut parts.headers);
         // The body is already in memory.
         let body = body.collect().await.map(Collected::to_bytes).unwrap_or_default();
         let status = parts.status;

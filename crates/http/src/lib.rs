@@ -8,6 +8,7 @@ mod backup;
 mod body;
 mod console;
 mod context;
+mod crowded;
 mod error;
 mod etag;
 mod expires;
@@ -64,7 +65,8 @@ async fn handle_request(context: &RequestContext, request: Request) -> Response 
             PendingBody::new(&parts.headers, &mut body).reject(timeout, error).await.render(wants_text)
         }
     };
-    origin::add_security_headers(response.headers_mut());
+    render::add_common_headers(response.headers_mut());
+    crowded::fit(response.headers_mut(), &parts.headers);
     response
 }
 

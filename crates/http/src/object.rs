@@ -290,9 +290,11 @@ async fn write(
     let pairs: Vec<(&[u8], &[u8])> =
         request.stored_headers.iter().map(|(name, value)| (&name[..], &value[..])).collect();
     // Read the value directly after its encoded headers, to avoid a copy.
-    let prefix = match Content::new(&pairs, &[]) {
+    let prefix = match Content::for_new_write(&pairs, &[]) {
         Ok(headers) => headers.as_bytes().to_vec(),
-        Err(error) => return Err(HttpError::bad_request("bad-header", error.to_string())),
+        Err(error) => {
+            return Err(HttpError::bad_request("bad-header", format!("{error}; nothing was changed")));
+        }
     };
     let start = prefix.len();
     let (content, _permit) =

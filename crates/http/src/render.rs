@@ -12,12 +12,12 @@ use gramme_object::{VisibleObject, VisibleSibling, object_etag, version_etag};
 use gramme_quorum::Receipt;
 use hyper::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
 
-use crate::accept;
 use crate::error::HttpError;
 use crate::etag::quoted;
 use crate::expires::{EXPIRES, http_date};
 use crate::item::Item;
 use crate::params::{CONTEXT, VCLOCK};
+use crate::{accept, origin};
 
 pub(crate) const DELETED: &str = "x-gramme-deleted";
 pub(crate) const RIAK_DELETED: &str = "x-riak-deleted";
@@ -53,6 +53,14 @@ impl SiblingFormat {
             vtag,
         }
     }
+}
+
+/// Adds the headers that every response has.
+pub(crate) fn add_common_headers(headers: &mut HeaderMap) {
+    // Without this, caches choose a lifetime (RFC 9111, section 4.2.2). `no-cache` is not enough, because some caches
+    // return their copy if the revalidation fails.
+    headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
+    origin::add_security_headers(headers);
 }
 
 /// Builds the response to a read: 200 for one value, 300 for siblings, and 404 for a missing or deleted key.

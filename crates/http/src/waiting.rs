@@ -57,7 +57,9 @@ async fn serve_connection(stream: TcpStream, tls: Option<Arc<TlsServer>>) {
     let opened = sockets::open(stream, tls.as_deref(), PLAINTEXT_ERROR_RESPONSE, pause_signal).await;
     let Some(sockets::Opened { stream, .. }) = opened else { return };
     let service = service_fn(|request: hyper::Request<Incoming>| {
-        std::future::ready(Ok::<_, Infallible>(respond(&request)))
+        let mut response = respond(&request);
+        crate::render::add_common_headers(response.headers_mut());
+        std::future::ready(Ok::<_, Infallible>(response))
     });
     let connection = http1::Builder::new().keep_alive(false).serve_connection(TokioIo::new(stream), service);
     // An error means that the client aborted the connection.

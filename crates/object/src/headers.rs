@@ -11,10 +11,19 @@ pub const RIAK_META_PREFIX: &str = "x-riak-meta-";
 /// Returns `true` if `name` starts with `x-gramme-` or `x-riak-` and is not user metadata. Ignores ASCII case.
 #[must_use]
 pub fn is_reserved(name: &[u8]) -> bool {
-    let has_prefix = |prefix: &str| {
-        name.get(..prefix.len()).is_some_and(|start| start.eq_ignore_ascii_case(prefix.as_bytes()))
-    };
-    (has_prefix("x-gramme-") || has_prefix("x-riak-"))
-        && !has_prefix(META_PREFIX)
-        && !has_prefix(RIAK_META_PREFIX)
+    (has_prefix(name, "x-gramme-") || has_prefix(name, "x-riak-")) && !is_metadata(name)
+}
+
+/// Returns `true` if `name` is that of user metadata. Ignores ASCII case.
+pub(crate) fn is_metadata(name: &[u8]) -> bool {
+    has_prefix(name, META_PREFIX) || has_prefix(name, RIAK_META_PREFIX)
+}
+
+/// Returns `true` if HTTP responses include the stored header `name`.
+pub(crate) fn is_returned_over_http(name: &[u8]) -> bool {
+    is_metadata(name) || name == b"content-type" || name == b"content-encoding"
+}
+
+fn has_prefix(name: &[u8], prefix: &str) -> bool {
+    name.get(..prefix.len()).is_some_and(|start| start.eq_ignore_ascii_case(prefix.as_bytes()))
 }

@@ -18,6 +18,12 @@ pub const MAX_OBJECT_BYTES: u64 = 32 << 20;
 pub const MAX_STORED_OBJECT_BYTES: u64 = 3 * max_layer_bytes(MAX_COLLECTION_BYTES) as u64 + (1 << 20);
 /// The maximum total size of a value's headers, in bytes.
 pub const MAX_HEADER_BYTES: usize = 16 << 10;
+/// The maximum number of metadata headers in a new write. An HTTP response has each under two names, and Python's
+/// `http.client` accepts 99 headers.
+pub const MAX_METADATA_HEADERS: usize = 44;
+/// The maximum total size of the names and values that a new write stores for HTTP responses, in bytes. A response has
+/// the metadata twice, and Node.js accepts 16 KiB of headers.
+pub const MAX_HTTP_HEADER_BYTES: usize = 7 << 10;
 /// The latest allowed expiry time, in Unix milliseconds (the end of the year 9999).
 pub const MAX_EXPIRY_MS: u64 = 253_402_300_799_000;
 /// The default limit on siblings per key, beyond which puts are rejected. Buckets can override it.

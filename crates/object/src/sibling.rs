@@ -137,6 +137,12 @@ pub enum ContentError {
     /// The bytes are not validly encoded content.
     #[error("malformed value or headers")]
     Malformed,
+    /// A new write has more than [`limits::MAX_METADATA_HEADERS`] metadata headers.
+    #[error("the value has {0} metadata headers, but HTTP clients can read back only {limit}", limit = limits::MAX_METADATA_HEADERS)]
+    TooManyMetadataHeaders(usize),
+    /// The metadata, content type and content encoding of a new write exceed [`limits::MAX_HTTP_HEADER_BYTES`].
+    #[error("the metadata, content type and encoding total {0} bytes, but HTTP clients can read back only {limit}", limit = limits::MAX_HTTP_HEADER_BYTES)]
+    MetadataTooLarge(usize),
 }
 
 impl Content {
@@ -162,6 +168,24 @@ impl Content {
         }
         encoded.extend_from_slice(body);
         Ok(Self { body_offset: 2 + size as u16, kind: ContentKind::Plain, encoded: encoded.into() })
+    }
+
+    /// Creates the content of a client's write, whose headers must also fit into a response that common HTTP clients
+    /// accept. Values that were stored elsewhere before, such as those of an export, use [`Self::new`].
+    ///
+    /// # Errors
+    /// Returns [`ContentError::TooManyMetadataHeaders`], [`ContentError::MetadataTooLarge`], or an error of [`Self::new`].
+    pub fn for_new_write(headers: &[(&[u8], &[u8])], body: &[u8]) -> Result<Self, ContentError> {
+        let count = headers.iter().filter(|(name, _)| crate::headers::is_metadata(name)).count();
+        if count > limits::MAX_METADATA_HEADERS {
+            return Err(ContentError::TooManyMetadataHeaders(count));
+        }
+        let returned = headers.iter().filter(|(name, _)| crate::headers::is_returned_over_http(name));
+        let size = returned.map(|(name, value)| name.len() + value.len()).sum();
+        if size > limits::MAX_HTTP_HEADER_BYTES {
+            return Err(ContentError::MetadataTooLarge(size));
+        }
+        Self::new(headers, body)
     }
 
     /// Creates content with a body and no headers.

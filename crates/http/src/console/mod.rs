@@ -117,8 +117,7 @@ pub(crate) async fn get(
     reservation.resize(html.capacity()).await?;
     let mut response = with_policy("text/html; charset=utf-8", html);
     *response.status_mut() = code;
-    // Pages contain values, and their addresses contain keys.
-    response.headers_mut().insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
+    // The addresses of pages contain keys.
     response.headers_mut().insert(header::REFERRER_POLICY, HeaderValue::from_static("strict-origin"));
     Ok(memory::attach(response, reservation).await)
 }

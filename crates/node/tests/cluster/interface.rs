@@ -246,6 +246,54 @@ fn headers_are_stored_with_the_value() -> anyhow::Result<()> {
 }
 
 #[test]
+fn responses_are_never_cached() -> anyhow::Result<()> {
+    supervise!();
+    let cluster = TestCluster::start(1)?;
+    let node = cluster.http(0);
+    let key = "/types/strict/buckets/locks/keys/leader";
+    node.put(key, &[], b"old")?.assert_status(204)?;
+    for path in [key, "/buckets/b/keys/missing", "/buckets/b/props", "/admin/status", "/console/data"] {
+        node.get(path)?.assert_header("cache-control", "no-store")?;
+    }
+    Ok(())
+}
+
+#[test]
+fn metadata_fits_the_limits_of_common_clients() -> anyhow::Result<()> {
+    supervise!();
+    let cluster = TestCluster::start(1)?;
+    let node = cluster.http(0);
+    let path = "/buckets/b/keys/k";
+    let names: Vec<String> = (0..200).map(|number| format!("x-gramme-meta-a{number}")).collect();
+    let headers: Vec<(&str, &str)> = names.iter().map(|name| (name.as_str(), "1&2")).collect();
+    node.put(path, &headers[..45], b"v")?.assert_error(400, "bad-header")?;
+    node.put(path, &[("x-gramme-meta-a", &"x".repeat(8_000))], b"v")?.assert_error(400, "bad-header")?;
+    node.put(path, &headers[..44], b"v")?.assert_status(204)?;
+    let read = node.send("GET", path, &[("connection", "close")], b"")?;
+    ensure!(read.headers.len() <= 99, "{:?}", read.headers);
+    read.assert_header("x-gramme-meta-a43", "1&2")?.assert_header("x-riak-meta-a43", "1&2")?;
+
+    // An export of an earlier release can have more.
+    let directory = tempfile::tempdir()?;
+    let file = directory.path().join("export.jsonl");
+    for count in [60, 200] {
+        let stored: std::collections::BTreeMap<_, _> = headers[..count].iter().copied().collect();
+        let line =
+            serde_json::json!({ "bucket": "b", "key": format!("k{count}"), "value": "v", "headers": stored });
+        std::fs::write(&file, format!("{line}\n"))?;
+        cluster.run(&["import", &file.to_string_lossy()])?;
+        let read = node.get(&format!("{path}{count}"))?.assert_body(b"v")?;
+        ensure!(read.headers.len() <= 99, "{:?}", read.headers);
+        let more: Vec<&str> = read.header("x-gramme-more-meta").unwrap_or_default().split('&').collect();
+        for (number, name) in names[..count].iter().enumerate() {
+            let is_combined = more.contains(&format!("a{number}=1%262").as_str());
+            ensure!(is_combined != (read.header(name) == Some("1&2")), "{name}: {:?}", read.headers);
+        }
+    }
+    Ok(())
+}
+
+#[test]
 fn siblings_are_returned_in_every_format() -> anyhow::Result<()> {
     supervise!();
     let cluster = TestCluster::start(3)?;
