@@ -12,7 +12,7 @@ use crate::run::root;
 /// The crates by layer, lowest first. A crate may depend only on crates in lower layers.
 const LAYERS: [&[&str]; 15] = [
     &["base"],
-    &["vclock", "ring", "merkle", "admission", "resp", "log"],
+    &["vclock", "ring", "merkle", "admission", "resp", "log", "text"],
     &["object", "engine", "lua"],
     &["storage", "gossip", "paxos", "quorum", "router", "redis-data", "index"],
     &["wire"],

@@ -151,7 +151,8 @@ fn with_port(seed: String) -> String {
 }
 
 fn read(path: &Path) -> Result<Vec<u8>, ConfigError> {
-    std::fs::read(path).map_err(|error| ConfigError::Read { path: path.to_owned(), error })
+    let text = gramme_text::read_credentials(path);
+    text.map(String::into_bytes).map_err(|error| ConfigError::Read { path: path.to_owned(), error })
 }
 
 /// A client for a Gramme cluster, which sends each request directly to an owner of the key.

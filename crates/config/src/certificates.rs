@@ -26,7 +26,7 @@ const RENEWAL_CHECK_INTERVAL: Duration = Duration::from_secs(6 * 3_600);
 
 /// Reads a PEM file. Errors include the path.
 pub fn read_file(path: &Path) -> anyhow::Result<String> {
-    fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))
+    gramme_text::read_credentials(path).with_context(|| format!("cannot read {}", path.display()))
 }
 
 /// Loads the node's TLS credentials from disk. Fails if other users can access a private key file.
@@ -75,7 +75,7 @@ pub fn tls_not_after(config: &Config) -> Option<u64> {
     if config.tls_cert_file == config.cert_file || !(config.http_tls || config.redis_tls) {
         return None;
     }
-    certificate_expiry(&fs::read(&config.tls_cert_file).ok()?).ok()
+    certificate_expiry(read_file(&config.tls_cert_file).ok()?.as_bytes()).ok()
 }
 
 fn https_files(config: &Config) -> anyhow::Result<(String, String)> {
@@ -242,6 +242,27 @@ fn modified(config: &Config) -> [Option<SystemTime>; 4] {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn files_saved_on_windows_are_accepted() {
+        let directory = tempfile::tempdir().unwrap();
+        let windows = |text: &str| format!("\u{feff} {text}").replace('\n', " \r\n");
+        let utf16 = |text: &str| windows(text).encode_utf16().flat_map(u16::to_le_bytes).collect::<Vec<_>>();
+        let file = directory.path().join("gramme.toml");
+        fs::write(&file, utf16("http_addr = \"127.0.0.1:1\"\nquic_addr = \"127.0.0.1:2\"\n")).unwrap();
+        let config = Config::load(&file, &[], |_| None).unwrap();
+        let other_ca = CertificateAuthority::create("test").unwrap();
+        let ca = CertificateAuthority::create("test").unwrap();
+        let issued = ca.issue_node(&own_hosts(&config)).unwrap();
+        let concatenated = windows(ca.certificate()) + &windows(other_ca.certificate());
+        write_private(&config.ca_file, concatenated.as_bytes()).unwrap();
+        write_private(&config.cert_file, &utf16(&issued.certificate)).unwrap();
+        write_private(&config.key_file, windows(&issued.key).as_bytes()).unwrap();
+        read(&config).unwrap().verify().unwrap();
+        https_server(&config).unwrap();
+        drop_old_cas(&config).unwrap();
+        assert_eq!(fs::read_to_string(&config.ca_file).unwrap(), ca.certificate());
+    }
 
     #[test]
     fn running_node_renews_certificate_before_expiry() {

@@ -4,7 +4,6 @@
 //! All errors are reported together, each with the setting's name and its source.
 
 use std::collections::BTreeMap;
-use std::fs;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::num::NonZero;
 use std::path::{Path, PathBuf};
@@ -210,6 +209,7 @@ impl Config {
         for Setting { name, .. } in SETTINGS {
             let variable = format!("GRAMME_{}", name.to_uppercase());
             if let Some(value) = environment(&variable) {
+                let value = gramme_text::trim(&value).to_owned();
                 reader.raw_settings.insert(name, RawSetting { value, source: variable });
             }
         }
@@ -232,7 +232,7 @@ impl Config {
 
 impl ConfigReader {
     fn read_file(&mut self, path: &Path) {
-        match fs::read_to_string(path) {
+        match gramme_text::read_file(path) {
             Ok(text) => self.read_text(path, &text),
             Err(error) => self.errors.push(format!("{}: {error}", path.display())),
         }
@@ -546,6 +546,8 @@ pub(crate) fn fuzz(text: &str) {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
 
     fn load(text: &str, overrides: &[(&str, &str)], environment: &[(&str, &str)]) -> Result<Config, String> {

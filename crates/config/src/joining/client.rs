@@ -50,7 +50,7 @@ pub fn wait_for_cluster(config: &Config, token: &Path) -> anyhow::Result<()> {
     let mut rejected_token = String::new();
     let mut retry_at = Instant::now();
     while !(belongs_to_cluster(config) && Store::exists(&config.data_dir)) {
-        let joined = match fs::read_to_string(token) {
+        let joined = match gramme_text::read_credentials(token) {
             Err(error) if error.kind() == ErrorKind::NotFound => None,
             Err(error) => Some(Err(error.into())),
             Ok(text) if text.trim().is_empty() || !is_new() => None,
@@ -113,7 +113,7 @@ pub fn request_join(config: &Config, token: &JoinToken, key: &NodeKey) -> anyhow
 fn load_or_generate_key(config: &Config) -> anyhow::Result<NodeKey> {
     let path = &config.key_file;
     if path.exists() {
-        let key = fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))?;
+        let key = certificates::read_file(path)?;
         return NodeKey::from_pem(&key).with_context(|| format!("invalid private key in {}", path.display()));
     }
     let key = NodeKey::generate()?;

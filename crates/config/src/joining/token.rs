@@ -43,7 +43,7 @@ impl JoinToken {
     /// checksum does not match, or if a newer version created the token.
     pub fn from_text(text: &str) -> anyhow::Result<Self> {
         let malformed = "the join token is incomplete or malformed; copy the whole line that `gramme token create` printed";
-        let (version, body) = parse(text.trim()).context(malformed)?;
+        let (version, body) = parse(gramme_text::trim(text)).context(malformed)?;
         NewerFormatError::check_format("the join token", version.into(), VERSION)?;
         Self::decode_exact(body).ok().context(malformed)
     }
@@ -81,7 +81,7 @@ mod tests {
         let golden = "gramme1-BAAAAHNob3ABAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEB\
                       AQEBAQEBAQEBAQEBAQEBAQICAgICAgICAgICAgICAgIBAAAAEwAAAG4xLmV4YW1wbGUub3JnOjcwOTgLclBq";
         assert_eq!(text, golden);
-        assert_eq!(JoinToken::from_text(&format!(" {text}\n")).expect("a valid token"), token);
+        assert_eq!(JoinToken::from_text(&format!("\u{feff} {text}\r\n")).expect("a valid token"), token);
         for end in 0..text.len() {
             assert!(JoinToken::from_text(&text[..end]).is_err(), "truncated at {end}");
         }
