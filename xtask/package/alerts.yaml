@@ -12,7 +12,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: No Gramme node is ready, or none can be scraped
+          summary: No Gramme node can serve all keys, or none can be scraped
       # Each operation has its own ratio, so that many reads cannot hide failing writes. The minimum rate keeps a few
       # failures of a rare operation from paging.
       - alert: GrammeRequestsFailing

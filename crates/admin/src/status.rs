@@ -42,7 +42,7 @@ pub struct StatusResponse {
     pub properties_digest: String,
     /// A digest that is equal on nodes that have the same members and addresses.
     pub membership_digest: String,
-    /// Whether the responding node can serve all keys. It then passes `/readyz`, unless it is degraded.
+    /// Whether the responding node can serve all keys. `/readyz` requires less.
     pub ready: bool,
     /// Whether every key has a quorum of reachable, quorum-eligible owners.
     pub quorum_available: bool,

@@ -659,8 +659,7 @@ pub(crate) struct StatusArgs {
     /// Refresh every second until interrupted
     #[arg(long, conflicts_with = "json")]
     pub(crate) watch: bool,
-    /// Print nothing, and exit with 0 if the node is quorum-eligible and can serve all keys. For readiness
-    /// probes
+    /// Print nothing, and exit with 0 if the node is a good place to send requests. For readiness probes
     #[arg(long, conflicts_with_all = ["json", "watch"])]
     pub(crate) ready: bool,
     /// Wait until the cluster is healthy. Use this before you stop, upgrade or replace the next node

@@ -79,17 +79,16 @@ async fn scrape(handle: &Handle, headers: &HeaderMap) -> Result<Response, HttpEr
 }
 
 fn ready(handle: &Handle) -> Result<Response, HttpError> {
-    let sheds_clients = handle.shared.client_routes().is_some_and(|routes| routes.should_shed_clients());
-    if handle.shared.is_ready() && !sheds_clients {
+    if handle.shared.should_receive_clients() {
         return Ok(text("text/plain; charset=utf-8", "OK\n".to_owned()));
     }
     let message = if handle.shared.stopping.load(Ordering::Acquire) || handle.shared.is_departing() {
         "the node is shutting down"
-    } else if sheds_clients {
+    } else if handle.shared.client_routes().is_some_and(|routes| routes.should_shed_clients()) {
         "this node is much slower than its peers; use another node, and run `gramme status` for details"
     } else {
-        "this node's replicas are not quorum-eligible yet, or some keys have no quorum of reachable, \
-         eligible owners; run `gramme status` for details"
+        "this node's replicas are not quorum-eligible yet, or it reaches too few other nodes; \
+         run `gramme status` for details"
     };
     Err(HttpError::new(StatusCode::SERVICE_UNAVAILABLE, "not-ready", message))
 }

@@ -620,7 +620,7 @@ paths:
         "200": { description: The check passed, content: { text/plain: {} } }
         default: { $ref: "#/components/responses/error" }
   /readyz:
-    get: { operationId: isReady, tags: [node], summary: Check that this node is quorum-eligible and every key has a quorum of owners, security: [], responses: *text }
+    get: { operationId: isReady, tags: [node], summary: Check that this node is a good place to send requests, security: [], responses: *text }
   /ping:
     get: { operationId: ping, tags: [node], summary: Return OK, security: [], responses: *text }
   /metrics:

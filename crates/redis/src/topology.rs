@@ -160,6 +160,7 @@ mod tests {
             remote: Vec::new(),
             forbids_copies: false,
             is_connected: true,
+            can_serve: true,
             is_departing: false,
             local: route(1),
             others: vec![route(0), route(2)],

@@ -1,7 +1,7 @@
 //! Determines which members are suitable for new client connections.
 //!
-//! Readiness is too strict for this. If one partition loses its quorum, no node is ready, although every node
-//! can still serve all other keys.
+//! The quorums of all partitions are too strict a condition for this. If one partition loses its quorum, every node
+//! would turn its clients away, although it can still serve all other keys.
 
 use std::collections::BTreeSet;
 
@@ -22,6 +22,8 @@ pub struct ClientRoutes {
     /// Whether this node reaches half of the members, or the quorums of a Redis database. If not, clients should look for
     /// another node.
     pub is_connected: bool,
+    /// Whether this node reaches enough owners to serve requests, and no other node is preferable because of its replicas.
+    pub can_serve: bool,
     /// Whether this node is leaving and owns no partitions anymore. It can be removed at any time, so it must send its clients
     /// to other nodes.
     pub is_departing: bool,
@@ -100,7 +102,9 @@ impl GlobalStep<'_> {
             }
         }
         let reachable = others.len() + 1;
-        let is_connected = 2 * reachable >= layout.members().len() || self.has_any_redis_quorum(reachable);
+        let reaches_half = 2 * reachable >= layout.members().len();
+        let is_connected = reaches_half || self.has_any_redis_quorum(reachable);
+        let can_serve = self.has_usable_replicas() && self.reaches_quorums(reachable, reaches_half);
         let degradation = cluster.peers.degradation(cx.local_id());
         let is_lossy = |node: &NodeId| cluster.peers.degradation(*node) == Some(Degradation::Network);
         // Without a response from any peer, the replicas can become provisional before these routes are replaced.
@@ -113,6 +117,7 @@ impl GlobalStep<'_> {
             others.into_iter().partition(|other| site.is_none() || zone(other.node) == site);
         ClientRoutes {
             is_connected,
+            can_serve,
             is_departing: self.is_departing(),
             degradation,
             lossy_peers: cluster.map.others(cx.local_id()).filter(is_lossy).collect(),
@@ -121,6 +126,22 @@ impl GlobalStep<'_> {
             others,
             remote,
         }
+    }
+
+    /// Returns `true` if this node's replicas count toward quorums, or if no other member is in a better state.
+    fn has_usable_replicas(&self) -> bool {
+        let Self { cluster, shard: Shard { cx, .. }, .. } = self;
+        let is_eligible = |other| cluster.peers.is_quorum_eligible(other, cx.now.monotonic);
+        self.all_eligible()
+            || self.has_provisional_replicas()
+            || !cluster.map.others(cx.local_id()).any(is_eligible)
+    }
+
+    /// Returns `true` if the `reachable` nodes can serve a Redis database or all keys. Some keys are enough if they include
+    /// half of the members, because no other group of nodes is then larger.
+    fn reaches_quorums(&self, reachable: usize, reaches_half: bool) -> bool {
+        let required = if reaches_half { 1 } else { self.cluster.map.layout().partitions().len() };
+        self.partitions_with_quorum() >= required || self.has_any_redis_quorum(reachable)
     }
 
     fn databases(&self) -> impl Iterator<Item = BucketProperties> {

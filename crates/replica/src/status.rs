@@ -19,6 +19,11 @@ impl GlobalStep<'_> {
     /// Returns `true` if every partition has enough reachable, quorum-eligible owners for the default read
     /// and write quorums. See [`Replica::is_ready`](crate::Replica::is_ready).
     pub(crate) fn is_ready(&self) -> bool {
+        self.partitions_with_quorum() == self.cluster.map.layout().partitions().len()
+    }
+
+    /// Returns the number of partitions that have enough reachable, quorum-eligible owners for the default quorums.
+    pub(crate) fn partitions_with_quorum(&self) -> usize {
         let Self { cluster, shard: Shard { cx, .. }, .. } = self;
         let layout = cluster.map.layout();
         let now = cx.now.monotonic;
@@ -32,18 +37,21 @@ impl GlobalStep<'_> {
         let required = [r, w].map(|required| required.resolve(n, Quorum::Majority).unwrap_or(u8::MAX));
         let required = required.into_iter().max().map(usize::from).filter(|_| !is_default_quorum);
         let all_eligible = self.all_eligible() && self.are_peers_eligible();
-        all_eligible && required.is_none()
-            || layout.partitions().all(|partition| {
-                let owners = layout.read_owners(partition);
-                let required = required.unwrap_or_else(|| cluster.map.quorum(partition));
-                let is_eligible = |owner: &NodeId| match *owner == cx.local_id() {
-                    true => self.can_count(partition, required),
-                    false => ineligible_by_node
-                        .get(owner)
-                        .is_some_and(|exceptions| !exceptions.contains(&partition)),
-                };
-                owners.filter(is_eligible).count() >= required
-            })
+        if all_eligible && required.is_none() {
+            return layout.partitions().len();
+        }
+        let has_quorum = |&partition: &PartitionId| {
+            let owners = layout.read_owners(partition);
+            let required = required.unwrap_or_else(|| cluster.map.quorum(partition));
+            let is_eligible = |owner: &NodeId| match *owner == cx.local_id() {
+                true => self.can_count(partition, required),
+                false => {
+                    ineligible_by_node.get(owner).is_some_and(|exceptions| !exceptions.contains(&partition))
+                }
+            };
+            owners.filter(is_eligible).count() >= required
+        };
+        layout.partitions().filter(has_quorum).count()
     }
 
     pub(crate) fn are_peers_eligible(&self) -> bool {

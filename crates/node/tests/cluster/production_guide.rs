@@ -98,7 +98,8 @@ fn isolated_site_of_three_nodes_serves_keys_without_one_node() -> anyhow::Result
         clients[1].expect(&format!("INCR count:{key}\nEXISTS name:{key}"), ":3|:1|")?;
     }
     both_sites.expect("SET name b", "-UNAVAILABLE too few replicas acknowledged in time: 3 required")?;
-    cluster.http(0).get("/readyz")?.assert_status(503).map(drop)
+    ensure!(!cluster.http(0).status()?.quorum_available, "the status counts fallbacks as owners");
+    cluster.http(0).get("/readyz")?.assert_status(200).map(drop)
 }
 
 #[test]

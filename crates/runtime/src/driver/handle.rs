@@ -199,8 +199,18 @@ impl Shared {
     /// A hung driver stops reporting, and the node is then not ready. Neither is one that has yet to reopen its Redis port.
     pub fn is_ready(&self) -> bool {
         let at = *self.ready_at.lock();
-        at.is_some_and(|at| at.elapsed() < READY_TTL)
-            && !self.stopping.load(Ordering::Acquire)
+        at.is_some_and(|at| at.elapsed() < READY_TTL) && self.is_open_to_clients()
+    }
+
+    /// Returns `true` if this node is a good place to send requests, even if some keys have no quorum at any node.
+    pub fn should_receive_clients(&self) -> bool {
+        self.client_routes().is_some_and(|routes| routes.can_serve && !routes.should_shed_clients())
+            && self.users().is_some()
+            && self.is_open_to_clients()
+    }
+
+    fn is_open_to_clients(&self) -> bool {
+        !self.stopping.load(Ordering::Acquire)
             && !self.is_departing()
             && !self.is_redis_port_closed.load(Ordering::Relaxed)
     }

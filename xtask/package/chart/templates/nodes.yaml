@@ -8,6 +8,11 @@ spec:
   replicas: {{ .Values.nodes }}
   # Start all pods together, because a node may need the others to become ready.
   podManagementPolicy: Parallel
+  # A rolling update would stop a pod while another is down. See "Upgrade or change settings" in docs/containers.md.
+  updateStrategy:
+    type: OnDelete
+    # Removes the default from a StatefulSet that had rolling updates.
+    rollingUpdate: null
   selector:
     matchLabels: { app.kubernetes.io/name: gramme, app.kubernetes.io/instance: {{ .Release.Name }} }
   template:

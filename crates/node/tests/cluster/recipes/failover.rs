@@ -222,9 +222,8 @@ fn start_haproxy(cluster: &TestCluster, address: &str) -> anyhow::Result<ChildGu
     for at in 0..3 {
         let name = format!("n{}.example.com:6379", at + 1);
         let (_, http_port) = cluster.address(at).rsplit_once(':').context("the address has no port")?;
-        config = config
-            .replace(&format!("{name} port 8098"), &format!("{name} port {http_port}"))
-            .replace(&name, &cluster.redis(at).address);
+        let server = format!("{} port {http_port}", cluster.redis(at).address);
+        config = config.replace(&format!("{name} port 8098"), &server);
     }
     let path = cluster.state.path().join("haproxy.cfg");
     std::fs::write(&path, config)?;

@@ -98,6 +98,22 @@ fn clients_leave_isolated_node() -> anyhow::Result<()> {
     RawClient::connect(cluster.redis(0))?.expect("SELECT 5\nSET alone 1", "+OK|+OK|")
 }
 
+/// With one replica, a single failure leaves some keys without a quorum, as two failures do in a larger cluster.
+#[test]
+fn nodes_stay_ready_while_some_keys_have_no_quorum() -> anyhow::Result<()> {
+    supervise!();
+    let layout = "replicas = 1\nmembers = { n1 = {}, n2 = {}, n3 = {} }";
+    let mut cluster = TestCluster::builder(3).layout(layout.to_owned()).start()?;
+    cluster.wait_until_stable()?;
+    cluster.kill(2)?;
+    for at in 0..2 {
+        let http = cluster.http(at);
+        http.wait_for_status("some keys have no quorum", |status| !status.ready && !status.quorum_available)?;
+        http.get("/readyz")?.assert_status(200)?;
+    }
+    Ok(())
+}
+
 #[test]
 fn node_that_restarts_alone_serves_quorums_of_one() -> anyhow::Result<()> {
     const ADVICE: &str = "allow_provisional_updates=true";
