@@ -55,6 +55,8 @@ pub struct Config {
     /// Whether a provisional replica may update values from before the restart, which is unsafe after a rollback.
     pub allow_provisional_updates: bool,
     pub insecure_http: bool,
+    /// Whether HTTP and Redis clients on the node's machine have full access while there are no users.
+    pub trust_local_clients: bool,
     /// Whether a force-removed node is running in rescue mode, only so that its data can be backed up. Set
     /// only by `--rescue`.
     pub is_rescue_mode: bool,
@@ -130,6 +132,7 @@ const SETTINGS: &[Setting] = &[
     setting("scrub_interval_hours", "24"),
     setting("allow_provisional_updates", "false"),
     setting("insecure_http", "false"),
+    setting("trust_local_clients", "true"),
     setting("http_tls", ""),
     setting("tls_cert_file", "node.pem"),
     setting("tls_key_file", "node.key"),
@@ -314,6 +317,7 @@ impl ConfigReader {
         let (insecure_http, http_tls) = self.security_settings("http", http_addr, "use --insecure-http");
         let (insecure_redis, redis_tls) =
             self.security_settings("redis", redis_addr.flatten(), "set insecure_redis = true");
+        let trust_local_clients = self.parse("trust_local_clients", boolean);
         let tls_cert_file = self.path("tls_cert_file");
         let tls_key_file = self.path("tls_key_file");
         let http_allowed_hosts = self.parse("http_allowed_hosts", hosts);
@@ -347,6 +351,7 @@ impl ConfigReader {
             scrub_interval_hours: scrub_interval_hours?,
             allow_provisional_updates: allow_provisional_updates?,
             insecure_http: insecure_http?,
+            trust_local_clients: trust_local_clients?,
             is_rescue_mode: false,
             is_embedded: false,
             discard_unreadable: Vec::new(),

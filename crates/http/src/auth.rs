@@ -136,9 +136,10 @@ fn authorize(
 ) -> Result<Option<Arc<Login>>, AuthError> {
     let is_proxied = PROXY_HEADERS.iter().any(|name| headers.contains_key(name));
     let digest = secret(headers).map(|secret| hash_secret(&secret));
-    let is_local = context.is_local && !is_proxied || context.is_insecure;
+    let is_local = context.is_local && !is_proxied;
+    let is_trusted = is_local && context.handle.shared.trusts_local_clients() || context.is_insecure;
     match context.handle.shared.users() {
-        Some(users) => users.authorize(digest, permission, is_local).map(Option::<&_>::cloned),
+        Some(users) => users.authorize(digest, permission, is_trusted).map(Option::<&_>::cloned),
         None => Err(AuthError::UsersUnknown),
     }
 }

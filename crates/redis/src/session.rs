@@ -280,14 +280,11 @@ impl Session {
         permission: Permission<'_>,
         map: impl FnOnce(Option<&Arc<Login>>) -> T,
     ) -> Result<T, AuthError> {
-        let users = self.server.handle.shared.users().ok_or(AuthError::UsersUnknown)?;
-        users
-            .authorize(
-                digest,
-                permission,
-                self.server.is_insecure || is_local(self.peer.ip(), self.local_addr.ip()),
-            )
-            .map(map)
+        let shared = &self.server.handle.shared;
+        let users = shared.users().ok_or(AuthError::UsersUnknown)?;
+        let is_trusted = self.server.is_insecure
+            || shared.trusts_local_clients() && is_local(self.peer.ip(), self.local_addr.ip());
+        users.authorize(digest, permission, is_trusted).map(map)
     }
 }
 

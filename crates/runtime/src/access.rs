@@ -77,8 +77,8 @@ pub enum AuthError {
     )]
     UsersUnknown,
     #[error(
-        "the cluster has no users, so it accepts requests only from its own machines; run `gramme user \
-         add NAME --role admin --config FILE` on one of them"
+        "the cluster has no users, so it rejects this client; run `gramme user add NAME --role admin --config FILE` \
+         on a node's machine, or without --config in a node's container"
     )]
     NoUsers,
     #[error(
@@ -206,14 +206,14 @@ impl Authorizer {
 
     /// Checks that the secret with the [hash](gramme_api::hash_secret) `digest` grants `permission`.
     ///
-    /// Returns the user, or `None` if the request needed no secret.
+    /// Returns the user, or `None` if the request needed no secret. A trusted client needs none while there are no users.
     pub fn authorize(
         &self,
         digest: Option<[u8; 32]>,
         permission: Permission<'_>,
-        is_local: bool,
+        is_trusted: bool,
     ) -> Result<Option<&Arc<Login>>, AuthError> {
-        if permission == Permission::Nothing || !self.is_auth_enabled && is_local {
+        if permission == Permission::Nothing || !self.is_auth_enabled && is_trusted {
             return Ok(None);
         }
         if !self.is_auth_enabled {

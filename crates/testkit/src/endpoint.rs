@@ -58,6 +58,11 @@ impl Endpoint {
         Self { secret: secret.map(str::to_owned), ..self.clone() }
     }
 
+    /// Returns the same port with TLS, verified by the CA certificate in the file `ca`.
+    pub fn with_ca(&self, ca: &Path) -> anyhow::Result<Self> {
+        Ok(Self { ca: Some(TrustedCa::read(ca)?), ..self.clone() })
+    }
+
     /// Returns the same port with another timeout for the requests of a [`RawClient`](crate::redis::RawClient) or an
     /// [`HttpClient`](crate::http::HttpClient).
     pub fn with_timeout(&self, timeout: Duration) -> Self {

@@ -123,6 +123,8 @@ fn config(target: Target, layer: &Blob, homepage: Option<&str>) -> Value {
         "GRAMME_REDIS_ADDR=[::]:6379",
         "GRAMME_QUIC_ADDR=[::]:7098",
         "GRAMME_JOIN_TOKEN_FILE=/join/token",
+        // A sidecar proxy or a port forward connects from the loopback address.
+        "GRAMME_TRUST_LOCAL_CLIENTS=false",
         "GRAMME_DEV_LISTEN=0.0.0.0",
     ];
     let mut labels = json!({

@@ -15,7 +15,7 @@ use gramme_testkit::ports::{self, free_port};
 use gramme_testkit::processes::send;
 use gramme_testkit::programs::gramme;
 use gramme_testkit::redis::RawClient;
-use gramme_testkit::{supervise, wait_for};
+use gramme_testkit::{Endpoint, supervise, wait_for};
 use rustix::process::Signal;
 use serde_json::Value;
 use xtask::cluster::parameter;
@@ -29,6 +29,32 @@ const ALLOWED_HOST: &str = "store.example.org";
 fn containers_form_a_cluster() -> anyhow::Result<()> {
     supervise!();
     with_containers(|[first, second]| test_cluster(first, second))
+}
+
+/// A sidecar proxy or a port forward connects from the loopback address.
+#[test]
+fn local_clients_have_no_access_before_first_user() -> anyhow::Result<()> {
+    supervise!();
+    with_containers(|[node]| {
+        let _node = node.start_default()?;
+        node.run(&["init", "--cluster", "shop"])?;
+        wait_for("the node is ready", || node.run(&["status", "--ready"]).is_ok())
+            .with_context(|| node.log())?;
+        let endpoint = |interface| {
+            let address = format!("127.0.0.1:{}", node.port(interface)?);
+            Endpoint::from(&address).with_ca(&Path::new(&node.root).join("data/ca.pem"))
+        };
+        let http = endpoint("HTTP")?;
+        let redis = endpoint("REDIS")?;
+        let path = "/buckets/fruit/keys/apple";
+        HttpClient::new(http.clone()).put(path, &[], b"red")?.assert_error(403, "auth-not-configured")?;
+        RawClient::connect(redis.clone())?.expect("SET apple red", "-DENIED")?;
+
+        let secret = node.run(&["user", "add", "admin", "--role", "admin"])?;
+        let secret = Some(secret.trim());
+        HttpClient::new(http.with_secret(secret)).put(path, &[], b"red")?.assert_status(204)?;
+        RawClient::connect(redis.with_secret(secret))?.expect("SET apple red", "+OK|")
+    })
 }
 
 #[test]

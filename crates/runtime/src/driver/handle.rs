@@ -251,6 +251,11 @@ impl Shared {
         Arc::clone(&self.peer_snapshot.lock())
     }
 
+    /// Returns `true` if clients on this machine need no secret while there are no users.
+    pub const fn trusts_local_clients(&self) -> bool {
+        self.config.trust_local_clients
+    }
+
     /// Returns the cluster version of this node's layout.
     pub fn cluster_version(&self) -> ClusterVersion {
         self.peer_snapshot().layout.cluster_version()
