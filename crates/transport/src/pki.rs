@@ -16,6 +16,9 @@ use crate::identity::{CredentialError, Credentials, Role, SERVER_NAME, attribute
 
 /// The validity period of node and client certificates. Nodes renew their certificates before they expire.
 const CERTIFICATE_LIFETIME: Duration = Duration::from_secs(365 * 86_400);
+/// The time by which a certificate's validity starts before it is issued, so that nodes with wrong clocks can connect.
+/// macOS and iOS reject a server certificate whose whole validity period exceeds 825 days.
+const BACKDATING: Duration = Duration::from_secs(365 * 86_400);
 const MAX_LIFETIME: Duration = CERTIFICATE_LIFETIME.saturating_mul(100);
 
 /// Error returned if a key or certificate cannot be created.
@@ -327,9 +330,9 @@ impl CertificateAuthority {
         // A positive number with a fixed length.
         number[0] = number[0] & 0x7f | 0x40;
         parameters.serial_number = Some(SerialNumber::from_slice(&number));
-        set_validity(&mut parameters);
-        let now = unix_time();
-        parameters.not_after = date_time_ymd(1970, 1, 1) + now + lifetime.min(MAX_LIFETIME);
+        let now = date_time_ymd(1970, 1, 1) + unix_time();
+        parameters.not_before = now - BACKDATING;
+        parameters.not_after = now + lifetime.min(MAX_LIFETIME);
         Ok(parameters.signed_by(key, &self.issuer)?.pem())
     }
 }
@@ -348,18 +351,42 @@ fn parameters(cluster: &str) -> CertificateParams {
     parameters.distinguished_name.push(DnType::CommonName, format!("gramme {cluster}"));
     parameters.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     parameters.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-    set_validity(&mut parameters);
-    parameters
-}
-
-/// Sets a certificate's validity period to the century from 2024 to 2124, because CA certificates are not
-/// renewed.
-fn set_validity(parameters: &mut CertificateParams) {
+    // CA certificates are not renewed.
     parameters.not_before = date_time_ymd(2024, 1, 1);
     parameters.not_after = date_time_ymd(2124, 1, 1);
+    parameters
 }
 
 /// Returns the current Unix time, for certificate validity.
 pub(crate) fn unix_time() -> Duration {
     SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use rustls::RootCertStore;
+    use rustls::pki_types::pem::PemObject;
+    use rustls::pki_types::{CertificateDer, UnixTime};
+    use webpki::{EndEntityCert, KeyUsage};
+
+    use super::*;
+
+    #[test]
+    fn node_certificate_tolerates_wrong_clocks_for_at_most_825_days() {
+        let ca = CertificateAuthority::create("test").expect("a CA");
+        let issued = ca.issue_node(&[]).expect("a certificate");
+        let der = |pem: &str| CertificateDer::from_pem_slice(pem.as_bytes()).expect("PEM");
+        let mut roots = RootCertStore::empty();
+        roots.add(der(ca.certificate())).expect("a root");
+        let own = der(&issued.certificate);
+        let own = EndEntityCert::try_from(&own).expect("a certificate");
+        let algorithms = rustls::crypto::ring::default_provider().signature_verification_algorithms.all;
+        let was_valid = |days_ago: u64| {
+            let time = UnixTime::since_unix_epoch(unix_time() - Duration::from_secs(days_ago * 86_400));
+            own.verify_for_usage(algorithms, &roots.roots, &[], time, KeyUsage::server_auth(), None, None)
+                .is_ok()
+        };
+        assert!(was_valid(364));
+        assert!(!was_valid(825 - 365));
+    }
 }
