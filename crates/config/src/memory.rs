@@ -1,7 +1,7 @@
 //! Detects the memory that is available to this process.
 
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use crate::config::MIN_MEMORY_MIB;
 
@@ -15,7 +15,7 @@ pub fn available() -> u64 {
         .and_then(|text| total(&text))
         .unwrap_or(DEFAULT_MEMORY_BYTES);
     let groups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
-    cgroup_limits(&groups).into_iter().fold(machine, u64::min)
+    cgroup_limits(Path::new("/sys/fs/cgroup"), &groups).into_iter().fold(machine, u64::min)
 }
 
 fn total(meminfo: &str) -> Option<u64> {
@@ -23,26 +23,27 @@ fn total(meminfo: &str) -> Option<u64> {
     Some(line.trim().trim_end_matches(" kB").parse::<u64>().ok()? << 10)
 }
 
-/// Returns the memory limits of the process's cgroups (v1 or v2) and all their ancestors.
-fn cgroup_limits(groups: &str) -> Vec<u64> {
+/// Returns the memory limits of the process's cgroups (v1 or v2) and all their ancestors, which are mounted at `mount`.
+fn cgroup_limits(mount: &Path, groups: &str) -> Vec<u64> {
     let mut limits = Vec::new();
     for group in groups.lines() {
         let mut parts = group.splitn(3, ':').skip(1);
         let (Some(controllers), Some(path)) = (parts.next(), parts.next()) else { continue };
-        let (root, file) = match controllers {
-            "" => ("/sys/fs/cgroup", "memory.max"),
+        let (root, files): (_, &[&str]) = match controllers {
+            // The kernel throttles a process above `memory.high`, which systemd's `MemoryHigh=` sets.
+            "" => (mount.to_owned(), &["memory.max", "memory.high"]),
             names if names.split(',').any(|names| names == "memory") => {
-                ("/sys/fs/cgroup/memory", "memory.limit_in_bytes")
+                (mount.join("memory"), &["memory.limit_in_bytes"])
             }
             _ => continue,
         };
         // In a container, the cgroup path may refer to the host's hierarchy, while the container's own files
         // are at the root.
-        let root = Path::new(root);
         let own = root.join(path.trim_start_matches('/'));
-        let around = own.ancestors().take_while(|above| above.starts_with(root));
-        let read = |above: &Path| fs::read_to_string(above.join(file)).ok()?.trim().parse::<u64>().ok();
-        limits.extend(around.filter_map(read));
+        let read = |file: PathBuf| fs::read_to_string(file).ok()?.trim().parse::<u64>().ok();
+        for above in own.ancestors().take_while(|above| above.starts_with(&root)) {
+            limits.extend(files.iter().filter_map(|file| read(above.join(file))));
+        }
     }
     limits
 }
@@ -64,7 +65,18 @@ mod tests {
     fn available_memory_is_detected() {
         assert_eq!(total("MemTotal:       24582532 kB\nMemFree: 1 kB\n"), Some(24_582_532 << 10));
         assert!((128 << 20..1 << 50).contains(&available()));
-        assert!(cgroup_limits("12:cpuset:/\n0::/no/such/group\nnonsense").len() <= 1);
+    }
+
+    #[test]
+    fn hard_and_throttling_limits_of_all_ancestors_apply() {
+        let mount = tempfile::tempdir().expect("a directory");
+        fs::create_dir(mount.path().join("service")).expect("a directory");
+        for (file, limit) in
+            [("memory.max", "9\n"), ("service/memory.max", "max\n"), ("service/memory.high", "5\n")]
+        {
+            fs::write(mount.path().join(file), limit).expect("a file");
+        }
+        assert_eq!(cgroup_limits(mount.path(), "12:cpuset:/\n0::/service/missing\nnonsense"), [5, 9]);
     }
 
     #[test]
