@@ -113,9 +113,10 @@ pub fn remove_directory(path: &Path) -> io::Result<()> {
     }
 }
 
-/// Returns the available and total bytes of the file system that contains `path`.
+/// Returns the available and total bytes of the file system that contains `path`, or `None` if they are unknown.
 pub fn disk_space(path: &Path) -> Option<(u64, u64)> {
-    let stat = rustix::fs::statvfs(path).ok()?;
+    // A file system without a size, such as an unlimited tmpfs, also reports that no blocks are available.
+    let stat = rustix::fs::statvfs(path).ok().filter(|stat| stat.f_blocks > 0)?;
     Some((stat.f_bavail.saturating_mul(stat.f_frsize), stat.f_blocks.saturating_mul(stat.f_frsize)))
 }
 

@@ -33,6 +33,14 @@ fn overwrites_are_accepted_on_a_full_disk() -> anyhow::Result<()> {
 }
 
 #[test]
+fn file_system_without_size_accepts_writes() -> anyhow::Result<()> {
+    supervise!();
+    let node = Node::start(1, "fjall", 0)?;
+    node.assert_replies(&[("SET a b", "+OK")])?;
+    node.cluster.run(&["status"]).map(drop)
+}
+
+#[test]
 fn fjall_frees_its_log_and_then_rejects_only_new_data() -> anyhow::Result<()> {
     supervise!();
     let node = Node::start(1, "fjall", 256)?;
