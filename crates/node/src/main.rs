@@ -10,7 +10,7 @@ use gramme_config::config::Config;
 use gramme_config::environment::unknown_variables;
 use gramme_config::exit::{USAGE, exit_error};
 use gramme_server::server::{Control, Server, StartOptions, files_to_discard, is_reopen_request};
-use tokio::signal::unix::{SignalKind, signal};
+use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::mpsc;
 
 /// The global allocator, mimalloc.
@@ -32,6 +32,9 @@ fn main() -> std::process::ExitCode {
 
 /// Runs `gramme node` until a signal stops it.
 fn run_node(args: &NodeArgs) -> anyhow::Result<()> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    // By default, SIGHUP ends the process, and systemd does not restart it. The other signals should end a startup.
+    let hangup = runtime.block_on(async { signal(SignalKind::hangup()) })?;
     let unknown = unknown_variables();
     // A misspelled variable may explain a configuration error, and the logger needs the configuration.
     let config = load_config(args).inspect_err(|_| {
@@ -44,8 +47,7 @@ fn run_node(args: &NodeArgs) -> anyhow::Result<()> {
         tracing::warn!("{variable}");
     }
     let server = Server::open(config, StartOptions { lost_disk: args.lost_disk, blocked: None })?;
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let result = runtime.block_on(async { server.serve(forward_signals()?, || ()).await });
+    let result = runtime.block_on(async { server.serve(forward_signals(hangup)?, || ()).await });
     // Dropping the runtime would wait for its blocking tasks, which may wait for a hung disk.
     runtime.shutdown_background();
     logging::flush();
@@ -88,11 +90,10 @@ fn load_config(args: &NodeArgs) -> anyhow::Result<Config> {
     Ok(config)
 }
 
-/// Installs the signal handlers, and translates signals into requests to the server.
-fn forward_signals() -> std::io::Result<mpsc::Receiver<Control>> {
+/// Installs the remaining signal handlers, and translates signals into requests to the server.
+fn forward_signals(mut hangup: Signal) -> std::io::Result<mpsc::Receiver<Control>> {
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut terminate = signal(SignalKind::terminate())?;
-    let mut hangup = signal(SignalKind::hangup())?;
     let (sender, controls) = mpsc::channel(1);
     tokio::spawn(async move {
         loop {

@@ -36,6 +36,20 @@ fn waiting_node_replaces_rejected_join_token() -> anyhow::Result<()> {
 }
 
 #[test]
+fn starting_node_survives_sighup() -> anyhow::Result<()> {
+    supervise!();
+    let mut cluster = TestCluster::builder(1).setting("join_token_file", "'token'").configure()?;
+    cluster.restart(0)?;
+    let log = cluster.log(0);
+    wait_for("the node waits for a cluster", || {
+        std::fs::read_to_string(&log).is_ok_and(|log| log.contains("waiting for `gramme init`"))
+    })?;
+    send(cluster.node_pid(0), Signal::HUP)?;
+    cluster.admin(0, &["init", "--cluster", "shop"])?;
+    wait_for("the node is ready", || cluster.admin(0, &["status", "--ready"]).is_ok())
+}
+
+#[test]
 fn named_directory_persists_cluster() -> anyhow::Result<()> {
     supervise!();
     let parent = log_directory()?;
