@@ -53,7 +53,10 @@ fn check_enabled(args: &Args<'_>) -> Outcome<()> {
     if args.session.server.is_cluster_mode {
         return Ok(());
     }
-    args.session.count_unsupported(args.name, true);
+    // StackExchange.Redis sends `CLUSTER NODES` on every connection, to find out whether the server is a cluster.
+    if !matches!(args.arguments.as_slice(), [word] if word.eq_ignore_ascii_case(b"nodes")) {
+        args.session.count_unsupported(args.name, true);
+    }
     // Clients recognize this error by its text.
     Err(error("This instance has cluster support disabled"))
 }

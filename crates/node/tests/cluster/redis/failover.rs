@@ -42,6 +42,9 @@ fn each_node_names_itself_at_address_for_client() -> anyhow::Result<()> {
     client.expect("SENTINEL replicas any\nSENTINEL ckquorum any", "*0|+OK")?;
     client.expect("SENTINEL myid", "$40|")?;
     client.expect("SENTINEL master", "-ERR wrong number")?;
+    client.expect("CLUSTER NODES", "-ERR This instance has cluster support disabled|")?;
+    let info = client.query("INFO unsupported")?;
+    ensure!(info.contains("total_unsupported_commands:0"), "a client's probe was counted: {info}");
     client.expect("CLUSTER SLOTS", "-ERR This instance has cluster support disabled|")?;
 
     // As in a container, the node has one name in the nodes' network, and another address outside.
