@@ -17,6 +17,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use gramme_object::{Command, ETag, Key, Precondition, Program, Projection, RequiredVersion, Script, limits};
@@ -36,6 +37,12 @@ use crate::scripts::{ReadOnly, is_script, locate, max_job_bytes, messages, scrip
 use crate::session::{Args, Multi, Session};
 use crate::table::CommandSpec;
 use crate::unit::{BlockEffects, Work};
+
+/// The time for which `EXEC` can verify that an absent key has stayed absent.
+///
+/// Tombstone GC can remove all traces of a key 30 seconds after its last change. The rest of that time allows for the put's
+/// timeout and for clock skew.
+const MAX_ABSENCE_AGE: Duration = Duration::from_secs(20);
 
 /// The effect of a connection's `WATCH` commands on its next `EXEC`.
 #[derive(Clone)]
@@ -58,6 +65,17 @@ pub(crate) struct WatchedVersion {
     pub(crate) context: Bytes,
     /// The condition that holds as long as the key is unchanged.
     pub(crate) condition: Precondition,
+    /// The time before the read started.
+    read_at: Instant,
+}
+
+impl WatchedVersion {
+    /// Returns `true` if the condition still detects every write since the read.
+    ///
+    /// It always does if the key had a value, because it then requires one.
+    fn is_verifiable(&self, now: Instant) -> bool {
+        self.condition.if_match.is_some() || now.duration_since(self.read_at) <= MAX_ABSENCE_AGE
+    }
 }
 
 /// A `MULTI` block that runs only if the watched key is unchanged.
@@ -611,6 +629,7 @@ impl Executor<'_> {
     /// Records the current version of a watched key, unless an earlier `WATCH` has done so.
     pub(crate) async fn watch(&mut self, watched: &WatchedKey) -> Outcome {
         if watched.version.get().is_none() {
+            let read_at = Instant::now();
             let found = self.get(&watched.key, Some(&Projection::default())).await;
             let found = found.map_err(|failed| self.fail(&watched.key, &failed))?;
             let condition = Precondition {
@@ -619,7 +638,7 @@ impl Executor<'_> {
                 if_match: found.object.has_value().then(|| vec![ETag::Any]),
                 ..Precondition::default()
             };
-            watched.version.get_or_init(|| WatchedVersion { context: found.context, condition });
+            watched.version.get_or_init(|| WatchedVersion { context: found.context, condition, read_at });
         }
         Ok(Reply::OK)
     }
@@ -627,7 +646,9 @@ impl Executor<'_> {
     /// Runs a block if its watched key is unchanged, and returns the reply to `EXEC`.
     pub(crate) async fn exec(&mut self, block: WatchedBlock) -> Outcome {
         let WatchedBlock { watched, replies, mut steps } = block;
-        debug_assert!(watched.version.get().is_some(), "the block would run unguarded");
+        if !watched.version.get().is_some_and(|version| version.is_verifiable(Instant::now())) {
+            return Ok(Reply::NullArray);
+        }
         debug_assert!(!steps.is_empty() && steps.iter().all(|step| step.key == watched.key));
         self.watched = Some(watched);
         self.is_guarded = true;
@@ -890,6 +911,18 @@ mod tests {
         for block in ["Ra Ua", "Oa Ua", "Ua Oa"] {
             assert_eq!(reasons(block), [Some(ReadOnly::User); 2], "{block}");
         }
+    }
+
+    #[test]
+    fn only_watch_of_absent_key_expires_before_tombstone_gc() {
+        let read_at = Instant::now();
+        let is_verifiable = |if_match, seconds| {
+            let condition = Precondition { if_match, ..Precondition::default() };
+            let version = WatchedVersion { context: Bytes::new(), condition, read_at };
+            version.is_verifiable(read_at + Duration::from_secs(seconds))
+        };
+        assert!(is_verifiable(None, 20) && !is_verifiable(None, 21));
+        assert!(is_verifiable(Some(vec![ETag::Any]), 3_600));
     }
 
     #[test]
