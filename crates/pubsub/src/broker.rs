@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use bytes::Bytes;
 use gramme_base::NodeId;
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{Position, Publish, StreamAck, StreamEvent};
@@ -257,25 +258,10 @@ impl Broker {
 
     /// Queues a message for this node's subscribers, or closes them if it was lost. Returns the number of deliveries.
     async fn deliver(&self, Arrival { message, published_at, fate }: Arrival, pacer: &mut Pacer) -> usize {
-        let patterns = Arc::clone(&self.registry.lock().patterns);
         let shared = SharedMessage::new(message, &self.backlog);
         self.max_backlog_bytes.fetch_max((MIN_WAITING_MESSAGES + 1) * shared.bytes, Ordering::Relaxed);
         let message = &shared.message;
-        let mut matching = Vec::new();
-        if !message.is_sharded {
-            let database = database_bit(message);
-            for (pattern, databases) in patterns.values() {
-                if databases & database == 0 {
-                    continue;
-                }
-                if pattern.matches(&message.channel) {
-                    matching.push(pattern.as_bytes());
-                }
-                if pacer.is_due(pattern.max_steps(message.channel.len())) {
-                    tokio::task::yield_now().await;
-                }
-            }
-        }
+        let matching = self.matching_patterns(message, pacer).await;
         let count =
             self.registry.lock().visit_recipients(message, published_at, &matching, |inbox, pattern| {
                 match fate {
@@ -296,6 +282,28 @@ impl Broker {
             tokio::task::yield_now().await;
         }
         count
+    }
+
+    /// Returns the patterns that match the channel of `message`, and whose subscribers may be able to read its database.
+    pub(crate) async fn matching_patterns(&self, message: &Message, pacer: &mut Pacer) -> Vec<Bytes> {
+        let mut matching = Vec::new();
+        if message.is_sharded {
+            return matching;
+        }
+        let patterns = Arc::clone(&self.registry.lock().patterns);
+        let database = database_bit(message);
+        for (name, (pattern, databases)) in patterns.iter() {
+            if databases & database == 0 {
+                continue;
+            }
+            if pattern.matches(&message.channel) {
+                matching.push(name.clone());
+            }
+            if pacer.is_due(pattern.max_steps(message.channel.len())) {
+                tokio::task::yield_now().await;
+            }
+        }
+        matching
     }
 
     fn is_over_limit(&self) -> bool {

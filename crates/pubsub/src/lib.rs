@@ -7,6 +7,7 @@ mod incoming;
 mod link;
 mod outgoing;
 mod query;
+mod receivers;
 mod subscriptions;
 #[cfg(test)]
 mod tests;
@@ -20,6 +21,7 @@ pub use gramme_wire::peer::{ChannelMessage as Message, SubscriptionFilter, Subsc
 pub use inbox::{CloseReason, Delivery, Inbox};
 pub use link::Link;
 pub use query::TooManyNames;
+pub use receivers::ReceiverQuery;
 pub use subscriptions::{SubscribeError, Subscriber};
 
 /// The maximum length of a channel name or pattern, in bytes. It bounds the time to match one pattern.

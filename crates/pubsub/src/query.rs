@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
@@ -24,7 +25,7 @@ use crate::{Broker, Pacer, SubscriptionFilter};
 /// The time for which a query waits for other nodes.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 /// The maximum size of the names in a result, in bytes.
-const MAX_RESULT_BYTES: usize = 8 << 20;
+pub(crate) const MAX_RESULT_BYTES: usize = 8 << 20;
 /// The estimated memory of a name in a query or result in addition to its bytes.
 const NAME_OVERHEAD_BYTES: usize = 64;
 /// The size in bytes up to which the result of a query that lists names needs no permit.
@@ -42,25 +43,41 @@ pub struct TooManyNames;
 /// The queries that this node has sent and received.
 pub(crate) struct Queries {
     next_id: AtomicU64,
-    /// The channel for the replies to each query, and the maximum size of its result in bytes.
-    pending: Mutex<BTreeMap<u64, (mpsc::Sender<CountSubscribersReply>, usize)>>,
+    pending: Arc<PendingQueries>,
     listings: Semaphore,
     received: WorkQueue<(NodeId, CountSubscribers)>,
 }
 
-/// A guard that stops collecting the replies to a query when it is dropped.
-struct PendingQuery<'a>(&'a Queries, u64);
+/// The channel for the replies to each query, and the maximum size of its result in bytes.
+type PendingQueries = Mutex<BTreeMap<u64, (mpsc::Sender<CountSubscribersReply>, usize)>>;
 
-impl Drop for PendingQuery<'_> {
+/// The replies to a query, which are collected until this is dropped.
+pub(crate) struct Replies {
+    id: u64,
+    pending: Arc<PendingQueries>,
+    receiver: mpsc::Receiver<CountSubscribersReply>,
+    missing: usize,
+    deadline: Instant,
+}
+
+impl Replies {
+    /// Waits for the next reply. Returns `None` if all nodes have replied, or the query has timed out.
+    pub(crate) async fn next(&mut self) -> Option<CountSubscribersReply> {
+        self.missing = self.missing.checked_sub(1)?;
+        tokio::time::timeout_at(self.deadline, self.receiver.recv()).await.ok()?
+    }
+}
+
+impl Drop for Replies {
     fn drop(&mut self) {
-        self.0.pending.lock().remove(&self.1);
+        self.pending.lock().remove(&self.id);
     }
 }
 
 impl Queries {
     /// Creates the state of one run. IDs start at `run`, so that a late reply to an earlier run matches no query.
     pub(crate) fn new(run: u64) -> Self {
-        let pending = Mutex::default();
+        let pending = Arc::default();
         let listings = Semaphore::new(MAX_LISTINGS);
         Self { next_id: AtomicU64::new(run), pending, listings, received: WorkQueue::new() }
     }
@@ -126,22 +143,32 @@ impl Broker {
         filter: &SubscriptionFilter,
         max_bytes: usize,
     ) -> Result<BTreeMap<Bytes, u64>, TooManyNames> {
-        let links = self.outgoing.lock().links();
-        let (sender, mut replies) = mpsc::channel(links.len().max(1));
-        let id = self.queries.next_id.fetch_add(1, Ordering::Relaxed);
-        self.queries.pending.lock().insert(id, (sender, max_bytes));
-        let _pending = PendingQuery(&self.queries, id);
-        let deadline = Instant::now() + QUERY_TIMEOUT;
-        let query = PeerMessage::CountSubscribers(CountSubscribers { id, filter: filter.clone() });
-        let asked = links.values().filter(|link| link.try_send(&query)).count();
+        let mut replies = self.ask(filter, false, max_bytes);
         let mut counts = self.count_locally(filter, max_bytes).await?;
-        for _ in 0..asked {
-            let Ok(Some(reply)) = tokio::time::timeout_at(deadline, replies.recv()).await else { break };
+        while let Some(reply) = replies.next().await {
             for (name, count) in reply.counts.ok_or(TooManyNames)? {
                 counts.add(&name, count)?;
             }
         }
         Ok(counts.by_name)
+    }
+
+    /// Sends a query to all connected nodes. A reply that exceeds `max_bytes` has no counts.
+    pub(crate) fn ask(
+        &self,
+        filter: &SubscriptionFilter,
+        counts_receivers: bool,
+        max_bytes: usize,
+    ) -> Replies {
+        let links = self.outgoing.lock().links();
+        let (sender, receiver) = mpsc::channel(links.len().max(1));
+        let id = self.queries.next_id.fetch_add(1, Ordering::Relaxed);
+        let pending = Arc::clone(&self.queries.pending);
+        pending.lock().insert(id, (sender, max_bytes));
+        let query =
+            PeerMessage::CountSubscribers(CountSubscribers { id, filter: filter.clone(), counts_receivers });
+        let missing = links.values().filter(|link| link.try_send(&query)).count();
+        Replies { id, pending, receiver, missing, deadline: Instant::now() + QUERY_TIMEOUT }
     }
 
     async fn count_locally(
@@ -204,8 +231,12 @@ impl Broker {
     pub(crate) async fn respond_to_queries(&self) {
         let mut received = self.queries.received.receiver.lock().await;
         while let Some(((from, query), _permit)) = received.recv().await {
-            let counts = self.count_locally(&query.filter, MAX_RESULT_BYTES).await.ok();
-            let counts = counts.map(|counts| counts.by_name.into_iter().collect());
+            let counts = if query.counts_receivers {
+                Some(self.count_receivers(query.filter).await)
+            } else {
+                let counts = self.count_locally(&query.filter, MAX_RESULT_BYTES).await.ok();
+                counts.map(|counts| counts.by_name.into_iter().collect())
+            };
             self.reply(from, CountSubscribersReply { id: query.id, counts });
         }
     }

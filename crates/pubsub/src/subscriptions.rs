@@ -73,14 +73,14 @@ impl Registry {
         &self,
         message: &Message,
         published_at: Instant,
-        patterns: &[&[u8]],
+        patterns: &[Bytes],
         visit: impl Fn(&Inbox, Option<&Bytes>) -> bool,
     ) -> usize {
         let database = database_bit(message);
         let by_name =
             self.topics[channel_kind(message) as usize].get(&message.channel).map(|topic| (None, topic));
         let by_pattern = patterns.iter().filter_map(|pattern| {
-            let (name, topic) = self.topics[SubscriptionKind::Pattern as usize].get_key_value(*pattern)?;
+            let (name, topic) = self.topics[SubscriptionKind::Pattern as usize].get_key_value(pattern)?;
             Some((Some(name), topic))
         });
         let mut count = 0;
@@ -148,7 +148,7 @@ pub(crate) fn database_bit(message: &Message) -> u16 {
     1_u16.checked_shl(message.database.into()).unwrap_or(0)
 }
 
-const fn channel_kind(message: &Message) -> SubscriptionKind {
+pub(crate) const fn channel_kind(message: &Message) -> SubscriptionKind {
     if message.is_sharded { SubscriptionKind::ShardChannel } else { SubscriptionKind::Channel }
 }
 

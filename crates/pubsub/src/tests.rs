@@ -473,3 +473,30 @@ async fn concurrent_listings_wait_once_for_a_frozen_node_and_include_the_others(
         assert!(started_at.elapsed().as_secs() <= max_seconds);
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn one_query_finds_remote_receivers_by_name_and_pattern() {
+    let ([here, there], link) = pair().await;
+    start(&there);
+    let _subscribers = [
+        subscribe(&here, Channel, "local"),
+        subscribe(&there, Channel, "named"),
+        subscribe(&there, Pattern, "p*"),
+    ];
+    let messages = ["local", "named", "pattern", "other"].map(|channel| message(channel, ""));
+    let mut query = here.ask_for_receivers(&messages).unwrap();
+    assert_eq!(messages.each_ref().map(|message| query.covers(message)), [false, true, true, true]);
+    for (channel, count) in [("other", 0), ("named", 1), ("pattern", 1)] {
+        assert_eq!(query.count(channel.as_bytes()).await, count, "{channel}");
+    }
+    // The subscribers cannot read this database, and shard channels are separate.
+    for unmatched in [
+        Message { database: 1, ..message("named", "") },
+        Message { is_sharded: true, ..message("pattern", "") },
+    ] {
+        assert!(!query.covers(&unmatched));
+        assert_eq!(here.ask_for_receivers([&unmatched]).unwrap().count(&unmatched.channel).await, 0);
+    }
+    link.lose(1);
+    assert_eq!(here.ask_for_receivers(&messages).unwrap().count(b"named").await, 0);
+}

@@ -423,6 +423,11 @@ impl Connection {
         let started_at = Instant::now();
         let barrier = units.last().and_then(Unit::name_after_batch);
         let is_complete = self.run_concurrently(&mut units).await;
+        pubsub::ask_for_receivers(
+            &self.session.server,
+            &mut self.batch_state,
+            units.iter().flat_map(Unit::messages),
+        );
         let batch_bytes = self.memory.bytes().saturating_sub(self.input_bytes);
         let mut finished = Vec::with_capacity(units.len());
         // The number of units that have started but not finished, and the memory of the batch with their replies.

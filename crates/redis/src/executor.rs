@@ -88,6 +88,8 @@ pub(crate) struct BatchState {
     pub(crate) has_written: bool,
     /// The slowest of the gets and puts that ran before the first barrier.
     pub(crate) slowest: Option<SlowestRequest>,
+    /// The latest query for the receivers that the batch's messages have at other nodes.
+    pub(crate) receivers: Option<Box<gramme_pubsub::ReceiverQuery>>,
     /// The error of the first wait for memory that timed out. Later replies fail with it instead of waiting again.
     timeout: Option<MemoryTimeout>,
 }

@@ -7,6 +7,7 @@
 //! A connection sends its waiting messages only between batches, so they never appear inside a reply.
 
 use bytes::Bytes;
+use gramme_base::ClusterVersion;
 use gramme_connections::reservation::Reservation;
 use gramme_pubsub::SubscriptionKind::{self, Channel, Pattern, ShardChannel};
 use gramme_pubsub::{
@@ -136,11 +137,43 @@ pub(crate) fn check_mode(session: &Session, command: &str, words: &[Bytes]) -> O
     )))
 }
 
-/// Publishes a message, and returns the reply to its command.
-pub(crate) async fn send(server: &Server, state: &mut BatchState, message: Message) -> Reply {
+/// Publishes a message, and returns the number of its receivers at this node.
+pub(crate) async fn send(server: &Server, state: &mut BatchState, message: Message) -> usize {
     // If the client retried the pipeline, subscribers would receive the message twice.
     state.has_written = true;
-    server.handle.shared.pubsub.publish(message).await.into()
+    server.handle.shared.pubsub.publish(message).await
+}
+
+/// Publishes a message, and returns the reply to its command, which is 0 only if no node has reported a receiver.
+pub(crate) async fn send_and_count(server: &Server, state: &mut BatchState, message: Message) -> Reply {
+    ask_for_receivers(server, state, [&message]);
+    let local = send(server, state, message.clone()).await;
+    if local > 0 {
+        return local.into();
+    }
+    // This node's last subscriber may have left in the meantime.
+    ask_for_receivers(server, state, [&message]);
+    match state.receivers.as_mut().filter(|query| query.covers(&message)) {
+        Some(query) => query.count(&message.channel).await.into(),
+        None => Reply::Integer(0),
+    }
+}
+
+/// Asks the other nodes for the receivers of `messages`, unless the batch's query covers the first of them.
+pub(crate) fn ask_for_receivers<'a>(
+    server: &Server,
+    state: &mut BatchState,
+    messages: impl IntoIterator<Item = &'a Message>,
+) {
+    let shared = &server.handle.shared;
+    let mut messages = messages.into_iter().peekable();
+    if let Some(first) = messages.peek()
+        && !state.receivers.as_ref().is_some_and(|query| query.covers(first))
+        && shared.cluster_version() >= ClusterVersion::SECOND
+        && let Some(query) = shared.pubsub.ask_for_receivers(messages)
+    {
+        state.receivers = Some(Box::new(query));
+    }
 }
 
 impl PubSubCommand {
@@ -152,7 +185,7 @@ impl PubSubCommand {
         memory: &mut Reservation,
     ) -> Reply {
         let outcome = match self {
-            Self::Publish(message) => Ok(send(&session.server, state, message).await),
+            Self::Publish(message) => Ok(send_and_count(&session.server, state, message).await),
             Self::FinishScript { messages, reply } => {
                 crate::scripts::messages::publish(&session.server, state, messages).await;
                 Ok(reply)

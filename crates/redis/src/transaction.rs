@@ -668,7 +668,7 @@ impl Executor<'_> {
                     array.push(step.into_reply());
                 }
                 WatchedReply::Publish(message) => {
-                    array.push(pubsub::send(self.server, self.state, message).await);
+                    array.push(pubsub::send_and_count(self.server, self.state, message).await);
                 }
             }
         }

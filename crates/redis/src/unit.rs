@@ -5,6 +5,7 @@
 
 use std::ops::AddAssign;
 
+use gramme_pubsub::Message;
 use gramme_resp::{Reply, Version};
 
 use crate::executor::Executor;
@@ -12,6 +13,7 @@ use crate::listing::ClientInput;
 use crate::memory::STEP_BYTES;
 use crate::operation::StepGroup;
 use crate::plan::{Plan, Step};
+use crate::pubsub::PubSubCommand;
 use crate::scripts::is_script;
 use crate::session::ConnectionState;
 use crate::table::CommandSpec;
@@ -110,6 +112,20 @@ impl Unit {
     /// Returns the memory of the steps and their replies, in bytes.
     pub(crate) fn step_bytes(&self) -> usize {
         self.sum_steps(|step| STEP_BYTES + step.result_bytes())
+    }
+
+    /// Returns the messages of the `PUBLISH` commands, except in a watched block.
+    pub(crate) fn messages(&self) -> impl Iterator<Item = &Message> {
+        fn published<S>(plan: &Plan<S>) -> Option<&Message> {
+            let Plan::PubSub(command) = plan else { return None };
+            if let PubSubCommand::Publish(message) = &**command { Some(message) } else { None }
+        }
+        let (single, block) = match &self.work {
+            Work::Command(plan) | Work::Watched(plan, _) => (published(plan), None),
+            Work::Transaction(transaction) => (None, Some(transaction)),
+        };
+        let calls = block.into_iter().flat_map(Transaction::calls);
+        single.into_iter().chain(calls.filter_map(|call| published(&call.plan)))
     }
 
     /// Returns the name of the first barrier that has not run.

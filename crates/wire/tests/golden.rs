@@ -377,6 +377,7 @@ fn peer_messages() -> Vec<PeerMessage> {
                 names: vec!["c".into()],
                 pattern: "*".into(),
             },
+            counts_receivers: false,
         }),
         PeerMessage::CountSubscribersReply(gramme_wire::peer::CountSubscribersReply {
             id: 9,
@@ -798,6 +799,19 @@ fn message_encodings_match_golden() {
     }
     let golden = include_str!("golden/messages-1.txt");
     assert!(lines == golden, "the format has changed; it is now\n{lines}");
+}
+
+#[test]
+fn query_for_receivers_matches_golden() {
+    let Some(PeerMessage::CountSubscribers(mut query)) =
+        peer_messages().into_iter().find(|message| matches!(message, PeerMessage::CountSubscribers(_)))
+    else {
+        panic!("an example")
+    };
+    query.counts_receivers = true;
+    let mut body = Vec::new();
+    PeerMessage::CountSubscribers(query).encode(&mut body);
+    assert_eq!(hex(&body), "020900000000000000020500010000000100000063010000002a000101");
 }
 
 #[test]

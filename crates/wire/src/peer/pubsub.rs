@@ -114,6 +114,10 @@ messages! {
         /// The ID that the reply repeats.
         pub id: u64,
         pub filter: SubscriptionFilter,
+        ;
+        /// Whether to count all subscriptions that would receive a message to each name, including patterns. The filter then has
+        /// one database, which is that of the message.
+        pub counts_receivers: bool => SECOND,
     }
 
     /// The reply to [`CountSubscribers`].

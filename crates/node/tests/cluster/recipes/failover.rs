@@ -131,12 +131,10 @@ fn fail_over(cluster: &mut TestCluster, client: &mut Command, fault: Fault) -> a
     ensure!(lines.next().transpose()?.as_deref() == Some("ready"), "the client did not connect");
     let (sender, printed) = mpsc::channel();
     std::thread::spawn(move || lines.map_while(Result::ok).try_for_each(|line| sender.send(line)));
-    // The reply to `PUBLISH` counts the subscribers at that node.
-    let has_subscriber = |at: &usize| {
-        RawClient::connect(cluster.redis(*at))
-            .and_then(|mut node| node.expect("PUBLISH events before", ":1|"))
-            .is_ok()
-    };
+    RawClient::connect(cluster.redis(0))?.expect("PUBLISH events before", ":1|")?;
+    let has_subscriber =
+        |at: &usize| cluster.http(*at).stat("pubsub_messages_delivered").is_ok_and(|count| count > 0);
+    wait_for("a node counts the delivery", || (0..3).any(|at| has_subscriber(&at)))?;
     let victim = (0..3).find(has_subscriber).context("no node has the subscriber")?;
     let mut publisher = RawClient::connect(cluster.redis((victim + 1) % 3))?;
     let started_at = Instant::now();

@@ -77,10 +77,12 @@ fn messages_reach_subscribers_on_other_nodes() -> anyhow::Result<()> {
         "PUBSUB NUMSUB news x\nPUBSUB NUMPAT\nPUBSUB CHANNELS",
         "*4|$4|news|:1|$1|x|:0|:1|*1|$4|news|",
     )?;
-    publisher.expect("MULTI\nPUBLISH news k\nSET k v\nEXEC", "+OK|+QUEUED|+QUEUED|*2|:0|+OK|")?;
+    publisher.expect("MULTI\nPUBLISH news k\nSET k v\nEXEC", "+OK|+QUEUED|+QUEUED|*2|:1|+OK|")?;
     ensure!(named.reply()? == "*3|$7|message|$4|news|$1|k|");
     ensure!(by_pattern.reply()? == ">4|$8|pmessage|$2|n*|$4|news|$1|k|");
     by_pattern.expect("GET k", "$1|v|")?;
+    publisher.expect("PUBLISH nothing x\nPUBLISH other x\nSPUBLISH news x", ":1|:0|:0|")?;
+    ensure!(receive(&mut by_pattern)? == "x");
     for (end, reply) in [("UNSUBSCRIBE a", ">3|$11|unsubscribe|"), ("RESET", "+RESET|")] {
         let mut own = RawClient::connect(dev.redis(0))?;
         own.query("HELLO 3")?;
@@ -91,7 +93,7 @@ fn messages_reach_subscribers_on_other_nodes() -> anyhow::Result<()> {
         }
     }
     let largest = "0123456789abcdef".repeat(1 << 16);
-    publisher.expect(&format!("PUBLISH news {largest}\nPUBLISH news small"), ":0|:0|")?;
+    publisher.expect(&format!("PUBLISH news {largest}\nPUBLISH news small"), ":1|:1|")?;
     for subscriber in [&mut named, &mut by_pattern] {
         ensure!(receive(subscriber)? == largest && receive(subscriber)? == "small");
     }
@@ -100,7 +102,7 @@ fn messages_reach_subscribers_on_other_nodes() -> anyhow::Result<()> {
     publisher.expect(&format!("PUBLISH news {largest}x"), "-TOOLARGE ")?;
     publisher.expect("WATCH k\nSET k w\nMULTI\nPUBLISH news never\nEXEC", "+OK|+OK|+OK|+QUEUED|*-1|")?;
     publisher
-        .expect("WATCH k\nMULTI\nPUBLISH news last\nDEL k\nEXEC", "+OK|+OK|+QUEUED|+QUEUED|*2|:0|:1|")?;
+        .expect("WATCH k\nMULTI\nPUBLISH news last\nDEL k\nEXEC", "+OK|+OK|+QUEUED|+QUEUED|*2|:1|:1|")?;
     ensure!(receive(&mut named)? == "last");
     let secret = dev.redis(1).secret.as_deref().unwrap_or_default();
     named.expect(&format!("RESET\nAUTH {secret}\nGET k"), "+RESET|+OK|$-1|")
@@ -231,7 +233,8 @@ fn subscriber_outlasts_shutdown_of_publisher_but_not_crash() -> anyhow::Result<(
     dev.stop(2, Signal::TERM)?;
     dev.restart(2)?;
     dev.wait_until_ready()?;
-    RawClient::connect(dev.redis(2))?.expect("PUBLISH numbers 500", ":0|")?;
+    // The restarted node may not be connected to the subscriber's node yet.
+    RawClient::connect(dev.redis(2))?.expect("PUBLISH numbers 500", ":")?;
     for number in 0..=500 {
         ensure!(receive(&mut subscriber)? == number.to_string(), "message {number} is missing");
     }
@@ -239,7 +242,7 @@ fn subscriber_outlasts_shutdown_of_publisher_but_not_crash() -> anyhow::Result<(
     subscriber.wait_until_closed()?;
     ensure!(dev.http(0).stat("client_rejections_total/slow_client")? == 0);
     let mut subscriber = subscribe(dev.redis(0), "numbers")?;
-    RawClient::connect(dev.redis(1))?.expect("PUBLISH numbers after", ":0|")?;
+    RawClient::connect(dev.redis(1))?.expect("PUBLISH numbers after", ":1|")?;
     ensure!(receive(&mut subscriber)? == "after");
     Ok(())
 }
