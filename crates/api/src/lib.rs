@@ -3,6 +3,7 @@
 
 mod hashed_key;
 mod last_backup;
+mod pattern_change;
 mod properties;
 mod request;
 mod signing;
@@ -16,6 +17,7 @@ pub use hashed_key::{
     origin_partition, ring_slice, shard_of,
 };
 pub use last_backup::{BACKUP_MAX_AGE, DEFAULT_BACKUP_MAX_AGE_SECS, LAST_BACKUP, backup_age_secs};
+pub use pattern_change::{PATTERN_CHANGE, PatternChange};
 pub use properties::{
     BACKGROUND, BucketDurability, BucketProperties, CoordinatorScope, DEFAULT_TYPE, LWW_TYPE,
     MAX_BACKGROUND_MIB_PER_SEC, PropertiesChange, PropertiesError, PropertiesPatch, PropertyValue, Scope,

@@ -329,6 +329,8 @@ pub enum PropertiesChange {
     CreateIndex(gramme_index::Definition),
     /// Drops a secondary index. The scope is [`Scope::index`].
     DropIndex,
+    /// Announces a change of `strict_keys`, or renews or ends its lease. The scope is [`Scope::pattern_change`].
+    AnnouncePatterns(crate::PatternChange),
     /// Replaces the permissions of an existing user, and keeps its secrets.
     Permissions {
         access: Access,

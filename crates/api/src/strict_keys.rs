@@ -13,6 +13,7 @@ pub use gramme_object::REDIS_DATABASES;
 use gramme_object::{Key, REDIS_TYPE, STRICT_TYPE, limits};
 use gramme_resp::{Pattern, PatternTooLong};
 
+use crate::pattern_change::PatternChange;
 use crate::properties::Scope;
 
 /// The name of the property that holds a Redis database's [`KeyPatterns`].
@@ -84,6 +85,8 @@ pub struct StrictKeys {
     /// The patterns of the databases that have no override.
     inherited: Option<KeyPatterns>,
     overrides: [Option<KeyPatterns>; REDIS_DATABASES.len()],
+    /// The change that was announced last. It may have ended.
+    pub change: Option<PatternChange>,
 }
 
 impl StrictKeys {
@@ -115,6 +118,18 @@ impl StrictKeys {
     pub fn of_database(&self, database: usize) -> Option<&KeyPatterns> {
         let patterns = self.overrides.get(database)?.as_ref().or(self.inherited.as_ref());
         patterns.filter(|patterns| !patterns.0.is_empty())
+    }
+
+    /// Returns the effective patterns of all databases, by number.
+    #[must_use]
+    pub fn effective(&self) -> Vec<Option<KeyPatterns>> {
+        (0..REDIS_DATABASES.len()).map(|database| self.of_database(database).cloned()).collect()
+    }
+
+    /// Returns `true` if a change of the patterns could hide a write of `key` at the Unix time `now_ms`.
+    #[must_use]
+    pub fn is_changing(&self, key: &Key, now_ms: u64) -> bool {
+        self.change.as_ref().is_some_and(|change| change.endangers(key, self, now_ms))
     }
 
     /// Returns the effective patterns of a bucket of type `redis`, or `None` if it has none.

@@ -21,8 +21,8 @@ use bytes::Bytes;
 use gramme_api::{
     Access, BACKGROUND, BACKUP_MAX_AGE, BucketProperties, CoordinatorScope, DEFAULT_BACKUP_MAX_AGE_SECS,
     DEFAULT_TYPE, INDEXES, INTERNAL_BUCKET_PREFIX, LAST_BACKUP, LWW_TYPE, MAX_BACKGROUND_MIB_PER_SEC,
-    PropertiesChange, PropertiesError, PropertiesPatch, Role, Scope, StrictKeys, USERS, User, Users,
-    backup_age_secs,
+    PATTERN_CHANGE, PatternChange, PropertiesChange, PropertiesError, PropertiesPatch, Role, Scope,
+    StrictKeys, USERS, User, Users, backup_age_secs,
 };
 use gramme_base::{ClusterVersion, Codec, DecodeError};
 use gramme_index::{Definition, Index, IndexName, MAX_INDEXES, MAX_INDEXES_PER_BUCKET};
@@ -38,7 +38,7 @@ pub const PROPERTIES: RecordKind<MetadataRecord> = RecordKind::new("properties/"
 const MAX_INDEX_NAMES: usize = 16_384;
 
 /// The reserved bucket types that hold one record about the whole cluster.
-const CLUSTER_TYPES: [&str; 3] = [BACKGROUND, LAST_BACKUP, BACKUP_MAX_AGE];
+const CLUSTER_TYPES: [&str; 4] = [PATTERN_CHANGE, BACKGROUND, LAST_BACKUP, BACKUP_MAX_AGE];
 
 /// A versioned record that holds the property overrides of one bucket or bucket type, or a user account.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -52,6 +52,7 @@ pub struct MetadataRecord {
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Content {
     Properties(PropertiesPatch),
+    PatternChange(PatternChange),
     /// A user account, or `None` if the user was removed.
     User(Option<User>),
     /// A secondary index, or `None` if it was dropped.
@@ -73,6 +74,7 @@ impl Codec for MetadataRecord {
         self.tiebreaker.encode_to(out);
         match &self.content {
             Content::Properties(patch) => patch.encode_to(out),
+            Content::PatternChange(change) => change.encode_to(out),
             Content::User(user) => user.encode_to(out),
             Content::Index(index) => index.as_deref().cloned().encode_to(out),
             Content::BackgroundLimit(limit) => limit.encode_to(out),
@@ -86,6 +88,7 @@ impl Codec for MetadataRecord {
         let version = u64::decode_from(input)?;
         let tiebreaker = u64::decode_from(input)?;
         let content = match &*scope.bucket_type {
+            PATTERN_CHANGE => Content::PatternChange(Codec::decode_from(input)?),
             USERS => Content::User(Codec::decode_from(input)?),
             INDEXES => Content::Index(Option::<Index>::decode_from(input)?.map(Arc::new)),
             BACKGROUND => Content::BackgroundLimit(Codec::decode_from(input)?),
@@ -99,6 +102,7 @@ impl Codec for MetadataRecord {
     fn required_version(&self) -> ClusterVersion {
         match &self.content {
             Content::Properties(patch) => patch.required_version(),
+            Content::PatternChange(change) => change.required_version().max(ClusterVersion::SECOND),
             Content::User(user) => user.required_version(),
             Content::Index(index) => index.as_deref().map(Index::required_version).unwrap_or_default(),
             Content::BackgroundLimit(limit) => limit.required_version(),
@@ -391,6 +395,9 @@ impl Buckets {
         let digest = record.digest();
         let bucket = record.scope.bucket.clone();
         self.strict_keys.set(&record.scope, record.patch().and_then(|patch| patch.strict_keys.clone()));
+        if let Content::PatternChange(change) = &record.content {
+            self.strict_keys.change = Some(change.clone());
+        }
         let before = match (self.types.get_mut(&record.scope.bucket_type), bucket) {
             (Some(type_entry), Some(bucket)) => type_entry.buckets.insert(bucket, record),
             (Some(type_entry), None) => type_entry.record.replace(record),
@@ -463,6 +470,9 @@ impl Buckets {
             PropertiesChange::ForgetBackup if *scope == Scope::last_backup() => Content::LastBackup(None),
             PropertiesChange::BackupMaxAge(age) if *scope == Scope::backup_max_age() => {
                 Content::BackupMaxAge(*age)
+            }
+            PropertiesChange::AnnouncePatterns(change) if *scope == Scope::pattern_change() => {
+                Content::PatternChange(change.clone())
             }
             PropertiesChange::Set(patch) if self.types.contains_key(&scope.bucket_type) => {
                 validate_patch(scope, patch, replicas)?;
@@ -591,6 +601,7 @@ pub(crate) fn version_step(scope: &Scope, change: &PropertiesChange) -> u64 {
         }
         PropertiesChange::User { .. }
         | PropertiesChange::Permissions { .. }
+        | PropertiesChange::AnnouncePatterns(_)
         | PropertiesChange::CreateIndex(_)
         | PropertiesChange::DropIndex
         | PropertiesChange::BackgroundLimit(_)

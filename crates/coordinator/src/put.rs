@@ -521,6 +521,12 @@ impl Coordinator {
         if !put.mutation.op.is_delete() && local.cluster.buckets.has_strict_twin(&put.key) {
             return self.complete(local.cx, put_id, Err(PutError::KeyIsStrict));
         }
+        let now_ms = local.cluster.clock.now_ms(local.cx.now);
+        let patterns = local.cluster.buckets.strict_keys().filter(|_| !put.mutation.op.is_delete());
+        if patterns.is_some_and(|patterns| patterns.is_changing(&put.key, now_ms)) {
+            let error = PutError::Interrupted(gramme_quorum::Interruption::PatternChange);
+            return self.complete(local.cx, put_id, Err(error));
+        }
         self.route_put(local, put_id, hashed_key, put);
     }
 

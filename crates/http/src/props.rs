@@ -106,12 +106,24 @@ pub(crate) async fn change(
         return Err(PropertiesError::UnknownType(scope.bucket_type).into());
     }
     let timeout_ms = Params::parse(&parts.uri)?.put.timeout_ms;
-    strict_keys::check(handle, &scope, &change, timeout_ms).await?;
-    match handle.request(ClientRequest::SetProperties { scope, change, timeout_ms }).await {
-        Some(NodeResponse::SetProperties(result)) => result?,
-        _ => return Err(HttpError::shutting_down(true)),
+    match strict_keys::Proposal::new(handle, &scope, &change, timeout_ms)? {
+        Some(proposal) => proposal.apply(scope, change).await?,
+        None => store(handle, scope, change, timeout_ms).await??,
     }
     Ok(empty(StatusCode::NO_CONTENT))
+}
+
+/// Stores a change on all nodes, without checking it against the existing keys. Fails if this node is stopping.
+async fn store(
+    handle: &Handle,
+    scope: Scope,
+    change: PropertiesChange,
+    timeout_ms: u32,
+) -> Result<Result<(), PropertiesError>, HttpError> {
+    match handle.request(ClientRequest::SetProperties { scope, change, timeout_ms }).await {
+        Some(NodeResponse::SetProperties(result)) => Ok(result),
+        _ => Err(HttpError::shutting_down(true)),
+    }
 }
 
 fn bad(reason: impl Into<String>) -> HttpError {

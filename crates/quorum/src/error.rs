@@ -194,7 +194,8 @@ impl fmt::Display for QuorumNotMet {
     }
 }
 
-/// The reason that an operation on a strict key failed, other than too few responses of the owners.
+/// The reason that an operation on a strict key, or on one that is becoming strict, failed, other than too few responses of
+/// the owners.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Interruption {
@@ -210,13 +211,16 @@ pub enum Interruption {
     /// The proposer itself failed.
     #[error("the key's proposer could not continue ({0})")]
     Proposer(ReplicaError),
+    /// A change of the database's `strict_keys` is making the name strict or plain.
+    #[error("a change of `strict_keys` is making this name strict or plain")]
+    PatternChange,
     /// The node reported a reason that this version does not recognize.
     #[error("the operation was interrupted")]
     Other,
 }
 
 gramme_base::enums! {
-    Interruption { Conflict = 0, Scripts = 1, OtherWrite = 2, Proposer(failure) = 3, Other = 255 } | Other
+    Interruption { Conflict = 0, Scripts = 1, OtherWrite = 2, Proposer(failure) = 3, PatternChange = 4, Other = 255 } | Other
 }
 
 /// The retry category of an error: whether another node may succeed, and whether retrying is safe.

@@ -15,8 +15,8 @@ use std::time::Duration;
 use futures_util::future::OptionFuture;
 use gramme_api::{ClientRequest, Response, StrictKeys};
 use gramme_connections::PauseDetector;
-use gramme_object::MutationError;
-use gramme_quorum::PutError;
+use gramme_object::{Key, MutationError};
+use gramme_quorum::{Interruption, PutError};
 use gramme_replica::Replica;
 use gramme_step::{BatchSeq, ClientRequestId, Effect, Input, Now};
 use gramme_transport::raw::{Connection, ConnectionEvent, ConnectionId, RecvPermit};
@@ -80,7 +80,7 @@ struct PendingRequest {
     /// The description of a native client's request for the slow log.
     subject: Option<Subject>,
     is_watch: bool,
-    writes_database: bool,
+    database_write: Option<DatabaseWrite>,
     started_at: Instant,
 }
 
@@ -535,6 +535,27 @@ impl Worker {
     }
 }
 
+/// A pending write to a Redis database.
+enum DatabaseWrite {
+    Delete,
+    Update(Key),
+}
+
+impl DatabaseWrite {
+    fn of(request: &ClientRequest) -> Option<Self> {
+        let ClientRequest::Put(put) = request else { return None };
+        let is_database = put.key.is_crdt() && StrictKeys::database(put.key.bucket()).is_some();
+        is_database.then(|| if put.change.is_delete() { Self::Delete } else { Self::Update(put.key.clone()) })
+    }
+
+    /// Returns `true` if a change of `strict_keys` could hide the written value.
+    fn may_be_hidden(&self, shared: &Shared) -> bool {
+        let Self::Update(key) = self else { return false };
+        let now_ms = shared.clock.unix_time().as_millis() as u64;
+        shared.strict_keys().is_some_and(|patterns| patterns.is_changing(key, now_ms))
+    }
+}
+
 fn lock(io_state: &Mutex<ShardIoState>) -> MutexGuard<'_, ShardIoState> {
     io_state.lock().expect("no worker continues after another has panicked")
 }
@@ -550,10 +571,7 @@ impl ShardIoState {
         let operation = Operation::from_request(&request);
         let subject = matches!(requester, Requester::Native(_)).then(|| Subject::of(&request)).flatten();
         let is_watch = matches!(request, ClientRequest::Watch(_));
-        let writes_database = match &request {
-            ClientRequest::Put(put) => put.key.is_crdt() && StrictKeys::database(put.key.bucket()).is_some(),
-            _ => false,
-        };
+        let database_write = DatabaseWrite::of(&request);
         if is_watch {
             self.next_watch_sweep.get_or_insert(started_at + WATCH_SWEEP_INTERVAL);
             if let Requester::Native(NativeCall { connection, id, .. }) = &requester {
@@ -562,7 +580,7 @@ impl ShardIoState {
         }
         self.pending.insert(
             request_id,
-            PendingRequest { requester, operation, subject, is_watch, writes_database, started_at },
+            PendingRequest { requester, operation, subject, is_watch, database_write, started_at },
         );
         Input::Client { request_id, request }
     }
@@ -589,15 +607,20 @@ impl ShardIoState {
         &mut self,
         shared: &Shared,
         request_id: ClientRequestId,
-        response: Response,
+        mut response: Response,
     ) -> Option<(NativeCall, Response)> {
-        let PendingRequest { requester, operation, subject, is_watch, writes_database, started_at } =
+        let PendingRequest { requester, operation, subject, is_watch, database_write, started_at } =
             self.pending.remove(&request_id)?;
         if is_watch && let Requester::Native(NativeCall { connection, id, .. }) = &requester {
             self.native_watches.remove(&(connection.id(), *id));
         }
-        if writes_database {
+        if let Some(write) = database_write {
             shared.database_writes.fetch_add(1, Ordering::Relaxed);
+            // The listing that checks the change starts only after this node has its announcement. It therefore finds every
+            // write that was acknowledged here, but may have missed this one.
+            if matches!(response, Response::Put(Ok(_))) && write.may_be_hidden(shared) {
+                response = Response::Put(Err(PutError::Unconfirmed(Interruption::PatternChange)));
+            }
         }
         let interface = match &requester {
             Requester::Local(reply) => reply.interface,

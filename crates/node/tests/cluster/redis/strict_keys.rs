@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use anyhow::{Context, ensure};
+use gramme_testkit::http::HttpClient;
 use gramme_testkit::proxy::PathFaults;
 use gramme_testkit::redis::{RawClient, concurrently};
 use gramme_testkit::{TestCluster, supervise, wait_for};
@@ -51,6 +52,37 @@ fn patterns_cannot_change_for_existing_keys() -> anyhow::Result<()> {
     node.get("/types/redis/buckets/0/keys/a_LOCK?hidden=true")?.assert_status(404)?;
     rejects("PUT", PROPS, locks, "a_LOCK")?;
     rejects("DELETE", PROPS, "", "a_LOCK")
+}
+
+#[test]
+fn change_of_patterns_hides_no_concurrent_write() -> anyhow::Result<()> {
+    supervise!();
+    let mut cluster = TestCluster::start(3)?;
+    let change = |node: &HttpClient, database: usize, patterns: &str| {
+        let body = format!(r#"{{"props":{{"strict_keys":"{patterns}"}}}}"#);
+        node.send("PUT", &format!("/types/redis/buckets/{database}/props?timeout=2000"), &[], body.as_bytes())
+    };
+    let node = cluster.http(0);
+    let mut client = RawClient::connect(cluster.redis(1))?;
+    for database in 0..15 {
+        client.expect(&format!("SELECT {database}"), "+OK|")?;
+        let written = std::thread::scope(|scope| {
+            let changing = scope.spawn(|| change(&node, database, "lock"));
+            // In each database, the write meets another stage of the change.
+            (0..database).try_for_each(|_| client.expect("GET other", "$-1|"))?;
+            let written = client.query("SET lock held")?;
+            changing.join().expect("no panic").map(|_| written)
+        })?;
+        if written == "+OK|" {
+            client.expect("GET lock", "$4|held|").with_context(|| format!("database {database}"))?;
+        }
+    }
+    // A node that does not respond could still accept writes to the affected names.
+    cluster.kill(2)?;
+    client.expect("SELECT 15", "+OK|")?;
+    change(&node, 15, "more")?.assert_error(503, "unavailable")?;
+    wait_for("the name is writable again", || client.expect("SET more 1", "+OK|").is_ok())?;
+    node.get("/types/strict/buckets/15/keys/more")?.assert_status(404).map(drop)
 }
 
 #[test]
