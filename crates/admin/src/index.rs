@@ -64,12 +64,12 @@ impl fmt::Display for FieldBody {
 impl From<DefinitionBody> for Definition {
     fn from(DefinitionBody { fields, prefix, per_group }: DefinitionBody) -> Self {
         let fields = fields.into_iter().map(|FieldBody { name, field_type }| Field { name, field_type });
-        Self { fields: fields.collect(), prefix, is_per_group: per_group }
+        Self { fields: fields.collect(), prefix, is_per_group: per_group, ..Self::default() }
     }
 }
 
 impl From<Definition> for DefinitionBody {
-    fn from(Definition { fields, prefix, is_per_group }: Definition) -> Self {
+    fn from(Definition { fields, prefix, is_per_group, .. }: Definition) -> Self {
         let fields = fields.into_iter().map(|Field { name, field_type }| FieldBody { name, field_type });
         Self { fields: fields.collect(), prefix, per_group: is_per_group }
     }

@@ -443,7 +443,7 @@ impl Buckets {
             PropertiesChange::CreateIndex(definition) => {
                 // The existing record is sent again, because the other nodes may lack it or have dropped the index.
                 let is_equal = |record: &&MetadataRecord| {
-                    record.index().is_some_and(|index| index.definition == *definition)
+                    record.index().is_some_and(|index| index.definition.is_declared_like(definition))
                 };
                 if let Some(existing) = newest.filter(is_equal) {
                     return Ok(existing.clone());
@@ -648,8 +648,12 @@ mod tests {
         let mut buckets = Buckets::initial();
         let fields =
             vec![gramme_index::Field { name: "f".to_owned(), field_type: gramme_index::FieldType::Number }];
-        let create =
-            PropertiesChange::CreateIndex(Definition { fields, prefix: "p".to_owned(), is_per_group: true });
+        let create = PropertiesChange::CreateIndex(Definition {
+            fields,
+            prefix: "p".to_owned(),
+            is_per_group: true,
+            ..Definition::default()
+        });
         let scope = |bucket: usize, name: usize| {
             Scope::index(
                 &IndexName::new(GROUPED_TYPE, bucket.to_string(), &name.to_string()).expect("a name"),

@@ -75,7 +75,9 @@ pub(crate) async fn put(
             r#"{error}; nothing was changed. A definition looks like {{"fields":[{{"name":"email"}}]}}"#
         ))
     })?;
-    change(handle, path, parts, PropertiesChange::CreateIndex(definition.into())).await?;
+    let accepts_byte_order_mark = handle.shared.cluster_version() >= gramme_base::ClusterVersion::SECOND;
+    let definition = gramme_index::Definition { accepts_byte_order_mark, ..definition.into() };
+    change(handle, path, parts, PropertiesChange::CreateIndex(definition)).await?;
     get(handle, path).await
 }
 

@@ -30,6 +30,9 @@ pub struct Definition {
     pub prefix: String,
     /// Whether each key group is indexed separately, so that a query contacts only the owners of one group.
     pub is_per_group: bool,
+    /// Whether a JSON value may start with a byte order mark. An index from cluster version 1 has no rows for such values,
+    /// so it must go on reporting them as skipped.
+    pub accepts_byte_order_mark: bool,
 }
 
 /// An indexed field.
@@ -61,7 +64,7 @@ pub struct Index {
 
 gramme_base::structs! {
     IndexName { bucket_type: String, bucket: Bytes, name: String }
-    Definition { fields: Vec<Field>, prefix: String, is_per_group: bool; }
+    Definition { fields: Vec<Field>, prefix: String, is_per_group: bool; accepts_byte_order_mark: bool => SECOND }
     Field { name: String, field_type: FieldType; }
     Index { name: IndexName, id: u64, definition: Definition }
 }
@@ -148,6 +151,12 @@ impl fmt::Display for IndexName {
 }
 
 impl Definition {
+    /// Returns `true` if a user has declared both definitions in the same way, at any cluster version.
+    #[must_use]
+    pub fn is_declared_like(&self, other: &Self) -> bool {
+        *self == Self { accepts_byte_order_mark: self.accepts_byte_order_mark, ..other.clone() }
+    }
+
     /// Checks that an index of a bucket of the type `bucket_type` can have this definition.
     ///
     /// # Errors

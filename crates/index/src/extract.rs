@@ -93,11 +93,14 @@ fn derive_rows(indexes: &[&Index], conditions: &[Condition], key: &Key, values: 
     let paths: Vec<&str> = fields.map(|field| field.name.as_str()).collect();
     let strings = if paths.is_empty() { Vec::new() } else { values.strings() };
     for string in &strings {
-        let document = Document::parse(string.as_body(), &paths);
+        let unmarked = string.as_body().strip_prefix("\u{feff}".as_bytes());
+        let document = Document::parse(unmarked.unwrap_or(string.as_body()), &paths);
         for builder in builders.iter_mut().flatten() {
             match &document {
-                Some(document) => builder.add_json(document),
-                None => builder.rows.is_skipped = true,
+                Some(document) if unmarked.is_none() || builder.accepts_byte_order_mark => {
+                    builder.add_json(document);
+                }
+                Some(_) | None => builder.rows.is_skipped = true,
             }
         }
     }
@@ -112,6 +115,7 @@ fn derive_rows(indexes: &[&Index], conditions: &[Condition], key: &Key, values: 
 /// Collects the rows of one key in one index.
 struct RowBuilder<'a> {
     fields: &'a [Field],
+    accepts_byte_order_mark: bool,
     conditions: &'a [Condition],
     /// The part of the key's name that precedes the term in a row.
     group: &'a [u8],
@@ -136,6 +140,7 @@ impl<'a> RowBuilder<'a> {
         let (group, name) = key.key().split_at(group_bytes);
         key.key().starts_with(definition.prefix.as_bytes()).then(|| Self {
             fields: &definition.fields,
+            accepts_byte_order_mark: definition.accepts_byte_order_mark,
             conditions,
             group,
             name,

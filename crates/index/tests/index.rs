@@ -414,3 +414,13 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn byte_order_mark_is_accepted_unless_index_predates_it() {
+    let mut index = index("default", &["a"]);
+    let object = version(1, "\u{feff}{\"a\":\"x\"}\r\n".as_bytes(), None);
+    let skipped = rows(&index, "k", &object);
+    assert!(skipped.is_skipped && terms(&index, &skipped.rows).is_empty());
+    index.definition.accepts_byte_order_mark = true;
+    assert_eq!(rows(&index, "k", &object), rows(&index, "k", &version(1, br#"{"a":"x"}"#, None)));
+}

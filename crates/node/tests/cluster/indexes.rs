@@ -150,6 +150,9 @@ fn irregular_documents_and_strict_keys_are_found_or_named() -> anyhow::Result<()
     let keys =
         all_keys(&[cluster.http(0)], &format!("/types/redis/buckets/0/indexes/by-id/keys?eq={long}2"))?;
     ensure!(keys == ["2"], "{keys:?}");
+
+    redis.expect("SET marked \u{feff}{\"id\":8}", "+OK|")?;
+    ensure!(run(&cluster, "index query 0 by-id --eq 8")? == "8\tnull\tmarked\n");
     Ok(())
 }
 
