@@ -4,6 +4,7 @@
  *   sync    fsync and fdatasync fail with EIO
  *   write   writes to files fail with EIO
  *   full    writes to files fail with ENOSPC, including log output on standard error
+ *   short   a write of more than 64 KiB to a file writes only half of its bytes
  *   hang TEXT
  *           fsync and fdatasync block in the files whose path contains TEXT
  *   delay SYNC READ TEXT
@@ -80,6 +81,12 @@ static int write_error(int fd)
 	return strncmp(now, "full", 4) == 0 ? ENOSPC : 0;
 }
 
+/* Returns how many bytes of a write to fd are written. */
+static size_t writable(int fd, size_t length)
+{
+	return length > 65536 && is_file(fd) && strncmp(mode(), "short", 5) == 0 ? length / 2 : length;
+}
+
 static int path_contains(int fd, const char *text)
 {
 	char link[32], path[4096] = "";
@@ -150,7 +157,7 @@ static int sync_error(int fd)
 		return real arguments;                                \
 	}
 
-WRITER(ssize_t, write, (int fd, const void *bytes, size_t length), (fd, bytes, length))
+WRITER(ssize_t, write, (int fd, const void *bytes, size_t length), (fd, bytes, writable(fd, length)))
 WRITER(ssize_t, writev, (int fd, const struct iovec *parts, int count), (fd, parts, count))
 WRITER(ssize_t, pwrite, (int fd, const void *bytes, size_t length, off_t at), (fd, bytes, length, at))
 WRITER(ssize_t, pwrite64, (int fd, const void *bytes, size_t length, off64_t at), (fd, bytes, length, at))

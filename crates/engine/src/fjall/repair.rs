@@ -173,7 +173,10 @@ fn device_checksum(path: &Path, on_read: impl FnMut(usize) -> io::Result<()>) ->
 }
 
 /// Returns the checksum of a file, and calls `on_read` with the size of each read.
-fn file_checksum(file: File, mut on_read: impl FnMut(usize) -> io::Result<()>) -> io::Result<u128> {
+pub(super) fn file_checksum(
+    file: File,
+    mut on_read: impl FnMut(usize) -> io::Result<()>,
+) -> io::Result<u128> {
     // Readahead would keep the device busy while `on_read` pauses.
     #[cfg(target_os = "linux")]
     let _ = rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::Random);

@@ -19,6 +19,7 @@ use xxhash_rust::xxh3::xxh3_128;
 use super::corrupt;
 use super::list::ListedTable;
 use super::read::{BlockCache, new_block_cache};
+use super::repair::file_checksum;
 use super::tree::Keys;
 use crate::Supervisor;
 
@@ -272,8 +273,10 @@ impl TableWriter {
 
     /// Syncs and opens the table. Returns `None` if it has no rows. Until [`keep`], dropping the table deletes its file.
     pub(super) fn finish(mut self, opener: &TableOpener) -> lsm_tree::Result<Option<Table>> {
-        let Some((id, checksum)) = self.writer.finish()? else { return Ok(None) };
-        let table = opener.open(ListedTable { id, checksum: checksum.into_u128() })?;
+        let Some((id, _)) = self.writer.finish()? else { return Ok(None) };
+        // The library's checksum is wrong after a short write, because it counts the bytes that it writes again twice.
+        let checksum = file_checksum(self.file, |_| Ok(()))?;
+        let table = opener.open(ListedTable { id, checksum })?;
         table.is_deleted.store(true, Ordering::Release);
         self.unfinished.0 = None;
         Ok(Some(table))

@@ -20,6 +20,25 @@ fn temporary_log_errors_on_all_nodes_lose_nothing() -> anyhow::Result<()> {
     temporary_errors_lose_nothing("/data/log/", Signal::KILL, WAITING)
 }
 
+#[test]
+fn short_writes_leave_tables_intact() -> anyhow::Result<()> {
+    supervise!();
+    let shim = Shim::build()?;
+    let mut cluster = TestCluster::builder(1).engine("fjall").start()?;
+    cluster.stop(0, Signal::TERM)?;
+    shim.break_disk("short")?;
+    shim.restart(&mut cluster, 0, &[])?;
+    cluster.wait_until_ready()?;
+    let value: Vec<u8> = rand::random_iter().take(500_000).collect();
+    cluster.http(0).put("/buckets/b/keys/large", &[], &value)?.assert_status(204)?;
+    // The last checkpoint writes the value to a table.
+    cluster.stop(0, Signal::TERM)?;
+    let table = largest_table(&cluster.node_dir(0).join("data"))?;
+    ensure!(fs::metadata(&table)?.len() > value.len() as u64, "no table has the value");
+    let engine = table.ancestors().nth(2).context("the table has no engine directory")?;
+    Ok(gramme_engine::verify_tables(engine, |_| Ok(()))?)
+}
+
 /// The errors last until each node has asked the others.
 #[test]
 fn long_table_errors_on_all_nodes_lose_nothing() -> anyhow::Result<()> {
