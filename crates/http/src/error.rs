@@ -138,15 +138,24 @@ impl HttpError {
     }
 
     pub(crate) fn render(self, as_text: bool) -> Response {
-        let (content_type, body) = if as_text {
-            ("text/plain; charset=utf-8", format!("{}: {}\n", self.code, self.message))
-        } else {
-            let body = ErrorBody { detail: *self.detail, error: self.code, message: self.message };
-            ("application/json", json_line(&body))
-        };
-        let mut response = Response::new(Body::from(body));
+        self.with_body(|Self { code, message, detail, .. }| {
+            let (content_type, body) = if as_text {
+                ("text/plain; charset=utf-8", format!("{code}: {message}\n"))
+            } else {
+                let body =
+                    ErrorBody { detail: (**detail).clone(), error: code.clone(), message: message.clone() };
+                ("application/json", json_line(&body))
+            };
+            let mut response = Response::new(Body::from(body));
+            response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(content_type));
+            response
+        })
+    }
+
+    /// Adds the status and the headers of the error to the response that `describe` builds for it.
+    pub(crate) fn with_body(self, describe: impl FnOnce(&Self) -> Response) -> Response {
+        let mut response = describe(&self);
         *response.status_mut() = self.status;
-        response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(content_type));
         for (name, value) in self.headers {
             response.headers_mut().insert(name, value);
         }

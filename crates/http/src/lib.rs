@@ -62,7 +62,12 @@ async fn handle_request(context: &RequestContext, request: Request) -> Response 
         Ok(response) => response,
         Err(error) => {
             let timeout = body::drain_timeout(&context.handle);
-            PendingBody::new(&parts.headers, &mut body).reject(timeout, error).await.render(wants_text)
+            let error = PendingBody::new(&parts.headers, &mut body).reject(timeout, error).await;
+            if console::is_page_request(&parts) {
+                console::error_page(error)
+            } else {
+                error.render(wants_text)
+            }
         }
     };
     render::add_common_headers(response.headers_mut());

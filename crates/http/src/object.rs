@@ -164,7 +164,7 @@ async fn write_response(
 }
 
 /// Estimates the memory needed for a response that contains `object`, in bytes.
-fn size(object: &VisibleObject) -> usize {
+pub(crate) fn size(object: &VisibleObject) -> usize {
     // In JSON, one byte of a hash or a set may become six.
     object.size() * if object.collection_bytes() > 0 { 6 } else { 1 }
 }

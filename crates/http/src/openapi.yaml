@@ -654,7 +654,7 @@ paths:
       tags: [node]
       summary: Get the web console's data page
       responses: &page
-        "200": { description: The page, content: { text/html: {} } }
+        "200": { description: The page or a downloaded value, content: { text/html: {}, application/octet-stream: {} } }
         default: { description: An error, content: { text/html: {}, application/json: {}, text/plain: {} } }
   /console/nodes:
     get: { operationId: getConsoleNodes, tags: [node], summary: Get the web console's nodes page, responses: *page }
@@ -690,7 +690,9 @@ paths:
       summary: Get the web console (HTML) or a list of resources (JSON)
       responses:
         "200": { description: The web console or the list of resources, content: { application/json: { schema: { type: object } }, text/html: {} } }
-        default: { $ref: "#/components/responses/error" }
+        default:
+          description: An error
+          content: { application/json: { schema: { $ref: "#/components/schemas/Error" } }, text/html: {}, text/plain: {} }
 
 components:
   securitySchemes:

@@ -10,6 +10,11 @@ use gramme_connections::ClientId;
 use gramme_object::Key;
 use parking_lot::{Mutex, MutexGuard};
 
+/// The command of a range query, whose key is the prefix of a key group.
+pub const RANGE_QUERY: &str = "range";
+/// The command of an index query, whose key has the name of the index.
+pub const INDEX_QUERY: &str = "index-query";
+
 /// The description of a slow request.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SlowRequest {

@@ -4,6 +4,11 @@ const REFRESH_INTERVAL_MS = 5000;
 // A commit responds within ten seconds.
 const TIMEOUT_MS = 15000;
 
+// An error after which the node may have performed the request.
+class NoAnswer extends Error {}
+
+const parse = (html) => new DOMParser().parseFromString(html, "text/html");
+
 // Returns the body of a response, or throws an error whose message is meant for the user.
 async function send(path, options) {
   let response, body;
@@ -12,23 +17,25 @@ async function send(path, options) {
     response = await fetch(location.origin + path, { ...options, signal: AbortSignal.timeout(TIMEOUT_MS) });
     body = await response.text();
   } catch {
-    throw new Error("this node is not responding");
+    throw new NoAnswer("this node is not responding");
   }
   if (response.ok) return body;
   if (response.status === 401) throw new Error("your secret is not accepted; reload the page to sign in again");
   const isJson = response.headers.get("content-type") === "application/json";
-  throw new Error(isJson ? JSON.parse(body).message : `the response has the status ${response.status}`);
+  const message = isJson ? JSON.parse(body).message : parse(body).querySelector("#failure p")?.textContent;
+  // A response without a message is from a proxy.
+  throw message ? new Error(message) : new NoAnswer(`the response has the status ${response.status}`);
 }
 
 async function load(path) {
-  return new DOMParser().parseFromString(await send(path, { headers: { accept: "text/html" } }), "text/html");
+  return parse(await send(path, { headers: { accept: "text/html" } }));
 }
 
 // Replacing an element would lose the keyboard focus, the selection, and the text in its form.
 function isInUse(part) {
   const selection = getSelection();
   return (
-    part.querySelector(":focus-visible, button:disabled, output:not(:empty)") ||
+    part.querySelector(":focus-visible, button:disabled") ||
     part.querySelector("#confirmation")?.value ||
     (!selection.isCollapsed && selection.containsNode(part, true))
   );
@@ -101,17 +108,24 @@ document.addEventListener("submit", async (event) => {
   event.preventDefault();
   const isDiscard = submitter.value === "discard";
   const body = JSON.stringify(Object.fromEntries(new FormData(form, submitter)));
+  const outcome = document.getElementById("outcome");
+  const report = (text, className) =>
+    outcome.replaceChildren(Object.assign(document.createElement("section"), { textContent: text, className }));
   submitter.disabled = true;
+  report(isDiscard ? "Aborting the plan…" : "Committing the plan…", "");
   try {
     await send(form.getAttribute("action"), { method: "POST", headers: { "content-type": "application/json" }, body });
-    const result = document.createElement("section");
-    result.role = "status";
-    result.textContent = isDiscard ? "The plan was aborted." : "The plan was committed.";
-    form.closest("section").replaceWith(result);
+    report(isDiscard ? "The plan was aborted." : "The plan was committed.", "");
+    form.closest("section").remove();
   } catch (error) {
-    form.querySelector("output").textContent = `Error: ${error.message}.`;
-    submitter.disabled = false;
+    const unknown = `The outcome is unknown: ${error.message}. The plan may have been ${isDiscard ? "aborted" : "committed"}.`;
+    report(error instanceof NoAnswer ? unknown : `Error: ${error.message}.`, "problem");
   }
+  // The form must not stay in use, because the plan may have changed whatever the outcome is.
+  form.reset();
+  submitter.disabled = false;
+  outcome.focus();
+  await refresh();
 });
 
 if (document.querySelector("[data-refresh]")) setTimeout(keepRefreshing, REFRESH_INTERVAL_MS);

@@ -18,7 +18,7 @@ use tokio::time::Instant;
 
 use super::location::{BUCKET_TYPES, Location};
 use super::scan::{self, Listing};
-use super::{Tab, find, index, key, text};
+use super::{Tab, find, index, key, page, text};
 use crate::admin::{login, may_read};
 use crate::auth;
 use crate::context::RequestContext;
@@ -40,14 +40,14 @@ pub(super) async fn render(
     if let Some(bucket) = location.bucket() {
         auth::check_read(context, parts, bucket).await?;
     }
-    let content = match &location {
+    Ok(match &location {
         Location::Home => home(handle).await,
         Location::Find(input) => find::render(context, handle, parts, input, status).await?,
         Location::Buckets { bucket_type, start } => {
-            buckets(bucket_type, *start, scan::buckets(handle, bucket_type, *start).await?)
+            buckets(bucket_type, *start, keep_transient(scan::buckets(handle, bucket_type, *start).await)?)
         }
         Location::Keys { bucket_type, bucket, prefix, start } => {
-            let listing = scan::keys(handle, bucket_type, bucket, prefix, start).await?;
+            let listing = keep_transient(scan::keys(handle, bucket_type, bucket, prefix, start).await)?;
             html! {
                 (properties(handle, bucket_type, bucket, reports.replicas).await)
                 (index::list(reports, bucket_type, bucket))
@@ -55,21 +55,41 @@ pub(super) async fn render(
             }
         }
         Location::Index(search) => index::render(handle, reports, search).await?,
-        Location::Key { key, offset } => key::render(handle, key, *offset, status).await,
-    };
-    Ok(html! {
+        Location::Key { key, window } => key::render(handle, key, window.clone(), status).await,
+    })
+}
+
+/// Fails if a listing is invalid. A listing that is only unavailable leaves the rest of its page usable.
+fn keep_transient(listing: Result<Listing, HttpError>) -> Result<Result<Listing, HttpError>, HttpError> {
+    match listing {
+        Err(error) if !error.is_transient() => Err(error),
+        other => Ok(other),
+    }
+}
+
+fn listing_failure(noun: &str, error: &HttpError) -> Markup {
+    html! { p.warning { "The " (noun) " cannot be listed: " (page::with_commands(error.message())) } }
+}
+
+/// Renders the form that starts every view of the data page, including its errors.
+pub(super) fn find_form() -> Markup {
+    html! {
         form.find action=(Tab::Data.path()) role="search" {
             label for="find" { "Find a key" }
             input #find name="find" placeholder="bucket/key, or a Redis key" spellcheck="false" required;
             button.primary { "Find" }
         }
-        (content)
-    })
+    }
 }
 
 /// Renders a link to a key, labeled `BUCKET/KEY`.
 pub(super) fn key_link(key: &Key) -> Markup {
-    html! { a href=(Location::key(key).href()) { (text::name(&[key.bucket(), key.key()].join(&b'/'))) } }
+    link(key, &Location::key(key))
+}
+
+/// Renders a link to `target`, labeled with the bucket and the name of `key`.
+pub(super) fn link(key: &Key, target: &Location) -> Markup {
+    html! { a href=(target.href()) { (text::name(&[key.bucket(), key.key()].join(&b'/'))) } }
 }
 
 /// Renders the links to a bucket type and a bucket, and to the start of the page.
@@ -144,8 +164,10 @@ async fn usage(handle: &Handle, bucket_type: &str, bucket: Option<&[u8]>, deadli
     }
 }
 
-fn buckets(bucket_type: &str, start: KeyHash, mut listing: Listing) -> Markup {
-    listing.keys.sort_by(|one, other| one.bucket().cmp(other.bucket()));
+fn buckets(bucket_type: &str, start: KeyHash, mut listing: Result<Listing, HttpError>) -> Markup {
+    if let Ok(listing) = &mut listing {
+        listing.keys.sort_by(|one, other| one.bucket().cmp(other.bucket()));
+    }
     let link = |key: &Key| {
         html! { a href=(Location::keys(bucket_type, key.bucket(), &[]).href()) { (text::name(key.bucket())) } }
     };
@@ -161,7 +183,10 @@ fn buckets(bucket_type: &str, start: KeyHash, mut listing: Listing) -> Markup {
                 button { "Open" }
             }
             @if start.0 > 0 { p.hint { "These buckets can also appear on earlier pages." } }
-            (names("buckets", &listing, &Cursor::at(start), |start| page(start.hash), link))
+            @match &listing {
+                Ok(listing) => (names("buckets", listing, &Cursor::at(start), |start| page(start.hash), link)),
+                Err(error) => (listing_failure("buckets", error)),
+            }
         }
     }
 }
@@ -172,9 +197,11 @@ fn keys(
     bucket: &[u8],
     prefix: &[u8],
     start: &Cursor,
-    mut listing: Listing,
+    mut listing: Result<Listing, HttpError>,
 ) -> Markup {
-    listing.keys.sort();
+    if let Ok(listing) = &mut listing {
+        listing.keys.sort();
+    }
     let link = |key: &Key| html! { a href=(Location::key(key).href()) { (text::name(key.key())) } };
     let wildcard = prefix.iter().position(|byte| *byte == b'*');
     let page = |start| Location::Keys {
@@ -186,6 +213,7 @@ fn keys(
     let is_database = bucket_type == REDIS_TYPE && StrictKeys::database(bucket).is_some();
     let strict_keys = handle.shared.strict_keys().filter(|_| is_database);
     let patterns = strict_keys.and_then(|all| all.of_bucket(bucket).map(ToString::to_string));
+    let noun = if patterns.is_some() { "plain keys" } else { "keys" };
     html! {
         section {
             (breadcrumbs(bucket_type, Some(bucket)))
@@ -209,7 +237,10 @@ fn keys(
                     a href=(Location::keys(bucket_type, bucket, &prefix[..at]).href()) { "Search for the part before it" }
                 }
             }
-            (names("keys", &listing, start, page, link))
+            @match &listing {
+                Ok(listing) => (names(noun, listing, start, page, link)),
+                Err(error) => (listing_failure(noun, error)),
+            }
         }
     }
 }

@@ -2,19 +2,21 @@
 //!
 //! The text is ambiguous: `api/users` is the key `users` in a bucket of any type, or a key of Redis database 0. All
 //! readings are therefore tried. The search asks the replicas instead of reading the keys, which works without a quorum
-//! and also finds deleted keys.
+//! and also finds deleted keys. These are shown only if no reading has a value.
 
-use futures_util::future::try_join_all;
+use futures_util::future::{join_all, try_join_all};
 use gramme_admin::explain::ReplicaVersions;
 use gramme_admin::names::NodeNames;
 use gramme_admin::status::StatusResponse;
-use gramme_api::{REDIS_DATABASES, StrictKeys};
+use gramme_api::{ClientGet, GetResult, REDIS_DATABASES, StrictKeys};
 use gramme_object::{Key, REDIS_TYPE, STRICT_TYPE};
+use gramme_quorum::GetOptions;
 use gramme_runtime::driver::Handle;
+use gramme_runtime::requests;
 use hyper::http::request::Parts;
 use maud::{Markup, html};
 
-use super::location::{BUCKET_TYPES, Location};
+use super::location::{BUCKET_TYPES, Location, Window};
 use super::page::Column::Text;
 use super::text::unescape;
 use super::{data, key, page, text};
@@ -22,11 +24,13 @@ use crate::admin::may_read;
 use crate::context::RequestContext;
 use crate::error::HttpError;
 use crate::path::{self, ObjectName, Resource};
-use crate::{auth, explain};
+use crate::{auth, explain, memory};
 
 /// What the replicas know about a key.
 enum Presence {
     Found,
+    /// The key has versions, but all are deleted or have expired.
+    Deleted,
     Absent,
     /// The replicas that responded have no version, but the owners with these IDs did not respond.
     Unknown(Vec<String>),
@@ -51,13 +55,22 @@ pub(super) async fn render(
     }
     // Each request can wait for a node that has just failed, so they run concurrently.
     let probes: Vec<_> = readable.into_iter().map(|key| probe(handle, key)).collect();
-    let (found, missing): (Vec<Probe>, Vec<Probe>) =
+    let (mut found, missing): (Vec<Probe>, Vec<Probe>) =
         try_join_all(probes).await?.into_iter().partition(|probe| matches!(probe.presence, Presence::Found));
-    if let [only] = &found[..] {
-        return Ok(key::render(handle, &only.key, 0, status).await);
+    let is_live = |probe: &Probe| matches!(probe.presence, Presence::Found);
+    if found.len() > 1 {
+        let reads: Vec<_> = found.into_iter().map(|probe| check_deletion(handle, probe)).collect();
+        found = join_all(reads).await;
     }
-    let summary = if !found.is_empty() {
+    let has_live = found.iter().any(is_live);
+    found.retain(|probe| is_live(probe) || !has_live);
+    if let [only] = &found[..] {
+        return Ok(key::render(handle, &only.key, Window::default(), status).await);
+    }
+    let summary = if has_live {
         "Several keys have this name."
+    } else if !found.is_empty() {
+        "The keys with this name were deleted or have expired."
     } else if missing.iter().any(|probe| matches!(probe.presence, Presence::Unknown(_))) {
         "The key may exist: it was not found, but not all of its owners responded."
     } else {
@@ -121,6 +134,14 @@ async fn probe(handle: &Handle, key: Key) -> Result<Probe, HttpError> {
     Ok(Probe { key, presence })
 }
 
+/// Reads a key that was found, because only the merged versions show whether it has a value.
+async fn check_deletion(handle: &Handle, probe: Probe) -> Probe {
+    let read = || requests::read(handle, ClientGet::new(probe.key.clone(), GetOptions::default()));
+    let result = memory::read_reserved(handle, read, |found: &GetResult| found.object.size()).await;
+    let is_deleted = result.is_ok_and(|(found, _)| !found.object.has_value());
+    if is_deleted { Probe { presence: Presence::Deleted, ..probe } } else { probe }
+}
+
 fn table(probes: &[Probe], names: &NodeNames) -> Markup {
     let rows = html! {
         @for Probe { key, presence } in probes { tr {
@@ -128,6 +149,7 @@ fn table(probes: &[Probe], names: &NodeNames) -> Markup {
             td.text { (data::key_link(key)) }
             @match presence {
                 Presence::Found => { td { "found" } }
+                Presence::Deleted => { td { "deleted or expired" } }
                 Presence::Absent => { td { "not found" } }
                 Presence::Unknown(owners) => { td.warning { "no response from " (names.replace_ids(&owners.join(", "))) } }
             }

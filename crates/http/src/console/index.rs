@@ -27,7 +27,8 @@ pub(super) fn list(reports: &ClusterStatus, bucket_type: &str, bucket: &[u8]) ->
 }
 
 fn table(rows: &[Markup]) -> Markup {
-    let columns = [Text("name"), Text("fields"), Text("state"), Number("nodes ready")];
+    let columns =
+        [Text("name"), Text("fields"), Text("state"), Number("nodes ready"), Number("skipped keys")];
     page::table("Indexes", &columns, &html! { @for row in rows { (row) } })
 }
 
@@ -46,6 +47,7 @@ fn row(name: &IndexName, info: &IndexInfo) -> Markup {
             }
             td { (info.state.to_string()) }
             td.number { (ready) "/" (info.nodes.len()) }
+            td.number { (page::group_digits(info.skipped)) }
         }
     }
 }

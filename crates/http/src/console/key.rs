@@ -8,22 +8,21 @@ use gramme_admin::explain::{
     ExplainResponse, consistency_summary, describe_replica, describe_role, gc_summary,
 };
 use gramme_admin::names::NodeNames;
-use gramme_admin::sanitize::encode_segment;
 use gramme_admin::status::StatusResponse;
 use gramme_api::{ClientGet, GetResult, StrictKeys};
 use gramme_object::{
-    Content, HyperLogLog, Key, MemberRange, Timestamp, ValueView, VisibleObject, VisibleSibling, version_etag,
+    Content, HyperLogLog, Key, Timestamp, ValueView, VisibleObject, VisibleSibling, version_etag,
 };
 use gramme_quorum::GetOptions;
 use gramme_runtime::driver::Handle;
 use gramme_runtime::requests;
 use maud::{Markup, html};
 
-use super::location::Location;
-use super::page::Column::{Number, Text};
-use super::page::{self, Column, format_bytes, group_digits};
-use super::scan::PAGE_ITEMS;
-use super::{data, text};
+use super::download::Download;
+use super::location::Window;
+use super::page::Column::Text;
+use super::page::{self, format_bytes, group_digits};
+use super::{data, elements, text};
 use crate::{explain, memory};
 
 /// The number of bytes that are shown of all siblings together.
@@ -32,7 +31,7 @@ const MAX_SIBLINGS: usize = 20;
 /// The number of stored headers that are shown of each sibling.
 const MAX_HEADERS: usize = 16;
 
-pub(super) async fn render(handle: &Handle, key: &Key, offset: usize, status: &StatusResponse) -> Markup {
+pub(super) async fn render(handle: &Handle, key: &Key, window: Window, status: &StatusResponse) -> Markup {
     // This comes first, because the read repairs the differences between the replicas.
     let replicas = match explain::explain(handle, key.clone()).await {
         Ok(explained) => replicas(&explained, &NodeNames::from_status(status)),
@@ -44,7 +43,11 @@ pub(super) async fn render(handle: &Handle, key: &Key, offset: usize, status: &S
             let bytes = found.object.collection_bytes();
             let own_handle = handle.clone();
             let key = key.clone();
-            handle.shared.offload.run(bytes, move || versions(&own_handle, &key, &found.object, offset)).await
+            handle
+                .shared
+                .offload
+                .run(bytes, move || versions(&own_handle, &key, &found.object, &window))
+                .await
         }
         Err(error) => {
             html! { p.warning { "The value cannot be read: " (page::with_commands(error.message())) } }
@@ -74,7 +77,7 @@ fn stored_bytes(found: &GetResult) -> usize {
     found.object.size()
 }
 
-fn versions(handle: &Handle, key: &Key, object: &VisibleObject, offset: usize) -> Markup {
+fn versions(handle: &Handle, key: &Key, object: &VisibleObject, window: &Window) -> Markup {
     let count = object.contents().count();
     let values = object.siblings().filter_map(|sibling| Some((sibling, sibling.content?)));
     let limit = MAX_VALUE_BYTES / count.clamp(1, MAX_SIBLINGS);
@@ -99,25 +102,16 @@ fn versions(handle: &Handle, key: &Key, object: &VisibleObject, offset: usize) -
             @let view = content.view();
             @if count > 1 { h3 { "Sibling " (at + 1) } }
             (facts(handle, key, sibling, &view))
-            (value(key, &view, offset, limit))
-            @if let Some(href) = download_href(key, (count > 1).then_some(sibling)) {
-                p { a href=(href) download { "Download the value" } }
+            @match &view {
+                ValueView::String(content) => (text::value(content.as_body(), limit)),
+                ValueView::Hash(hash) => (elements::hash(key, hash, window)),
+                ValueView::Set(set) => (elements::set(key, set, window)),
+                ValueView::SortedSet(set) => (elements::sorted_set(key, set, window)),
             }
+            @let download = Download { key: key.clone(), tag: (count > 1).then(|| version_etag(sibling.dot)) };
+            p { a href=(download.href()) download { "Download the value" } }
         }
     }
-}
-
-/// Returns the address of a value in the HTTP API, whose responses browsers never run as a page of this node.
-///
-/// Returns `None` for the names that a browser cannot request.
-fn download_href(key: &Key, sibling: Option<VisibleSibling<'_>>) -> Option<String> {
-    let [bucket, name] = [key.bucket(), key.key()].map(encode_segment);
-    if [&bucket, &name].iter().any(|segment| matches!(segment.as_str(), "." | "..")) {
-        return None;
-    }
-    let tag =
-        sibling.map(|sibling| format!("?vtag={}", encode_segment(version_etag(sibling.dot).as_bytes())));
-    Some(format!("/types/{}/buckets/{bucket}/keys/{name}{}", key.bucket_type(), tag.unwrap_or_default()))
 }
 
 fn facts(handle: &Handle, key: &Key, sibling: VisibleSibling<'_>, view: &ValueView) -> Markup {
@@ -158,37 +152,6 @@ fn string_kind(key: &Key, content: &Content) -> String {
         format!("HyperLogLog of about {} distinct elements", sketch.count())
     } else {
         "string".to_owned()
-    }
-}
-
-/// Renders `limit` bytes of a string, or the page of a collection that starts at `offset`.
-fn value(key: &Key, view: &ValueView, offset: usize, limit: usize) -> Markup {
-    let cell = |bytes: &[u8]| html! { td.text { (text::clipped(bytes)) } };
-    let collection = |total: usize, columns: &[Column], rows: Markup| {
-        let page = |offset: usize| Location::Key { key: key.clone(), offset };
-        let end = offset.saturating_add(PAGE_ITEMS);
-        html! {
-            (page::table("Elements", columns, &rows))
-            (data::pager((offset > 0).then(|| page(0)), (end < total).then(|| page(end))))
-        }
-    };
-    match view {
-        ValueView::String(content) => text::value(content.as_body(), limit),
-        ValueView::Hash(hash) => {
-            let names = hash.names().skip(offset).take(PAGE_ITEMS);
-            let rows = html! { @for name in names { tr { (cell(&name)) (cell(&hash.get(&name).unwrap_or_default())) } } };
-            collection(hash.len(), &[Text("field"), Text("value")], rows)
-        }
-        ValueView::Set(set) => {
-            let names = set.names().skip(offset).take(PAGE_ITEMS);
-            collection(set.len(), &[Text("member")], html! { @for name in names { tr { (cell(&name)) } } })
-        }
-        ValueView::SortedSet(set) => {
-            let members = set.select(&MemberRange::ALL, false, offset, PAGE_ITEMS);
-            let rows =
-                html! { @for (name, score) in members { tr { (cell(&name)) td.number { (score.get()) } } } };
-            collection(set.len(), &[Text("member"), Number("score")], rows)
-        }
     }
 }
 

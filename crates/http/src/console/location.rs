@@ -36,10 +36,19 @@ pub(super) enum Location {
     Buckets { bucket_type: String, start: KeyHash },
     /// A page of the keys of a bucket.
     Keys { bucket_type: String, bucket: Vec<u8>, prefix: Vec<u8>, start: Cursor },
-    /// A key. If it is a collection, the first `offset` elements are skipped.
-    Key { key: Key, offset: usize },
+    /// A key, with a page of its elements if it is a collection.
+    Key { key: Key, window: Window },
     /// A page of the items of a secondary index.
     Index(IndexSearch),
+}
+
+/// The part of a collection that a page shows.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct Window {
+    /// The start of the names of the elements.
+    pub(super) prefix: Vec<u8>,
+    /// The number of elements with that prefix that precede the page.
+    pub(super) offset: usize,
 }
 
 /// The values of the form that queries an index. An empty value means that the input was left empty.
@@ -93,7 +102,7 @@ impl Location {
     }
 
     pub(super) fn key(key: &Key) -> Self {
-        Self::Key { key: key.clone(), offset: 0 }
+        Self::Key { key: key.clone(), window: Window::default() }
     }
 
     /// Returns the bucket that the user must be allowed to read. A search checks its buckets itself.
@@ -127,13 +136,17 @@ impl Location {
             return Ok(Self::Index(IndexSearch::from_values(index, |name| take(name).unwrap_or_default())));
         }
         let key = |name: Vec<u8>| Key::new(&bucket_type, &bucket, name);
+        let prefix = take("prefix").unwrap_or_default();
         if let Some(name) = take("key") {
-            return Ok(Self::Key { key: key(name)?, offset: number(take("offset"))? });
+            return Ok(Self::Key {
+                key: key(name)?,
+                window: Window { prefix, offset: number(take("offset"))? },
+            });
         }
         // This validates the names of the type and the bucket.
         key(b"-".to_vec())?;
         let start = Cursor { hash, after: take("after").map(key).transpose()? };
-        Ok(Self::Keys { bucket_type, bucket, prefix: take("prefix").unwrap_or_default(), start })
+        Ok(Self::Keys { bucket_type, bucket, prefix, start })
     }
 
     pub(super) fn href(&self) -> String {
@@ -158,10 +171,11 @@ impl Location {
                 add("from", &digits(start.hash.0));
                 add("after", start.after.as_ref().map(Key::key).unwrap_or_default());
             }
-            Self::Key { key, offset } => {
+            Self::Key { key, window: Window { prefix, offset } } => {
                 add("type", key.bucket_type().as_bytes());
                 add("bucket", key.bucket());
                 add("key", key.key());
+                add("prefix", prefix);
                 add("offset", &digits(*offset as u64));
             }
             Self::Index(IndexSearch { index, group, eq, eq2, gte, lte, starts_with, is_reversed, after }) => {
@@ -211,7 +225,7 @@ mod tests {
                     prefix: name.into(),
                     start,
                 },
-                Location::Key { key, offset: 7 },
+                Location::Key { key, window: Window { prefix: name.into(), offset: 7 } },
                 Location::Index(IndexSearch { is_reversed: true, ..search }),
             ] {
                 let href = location.href();

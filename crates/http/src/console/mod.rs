@@ -10,6 +10,8 @@
 
 mod chart;
 mod data;
+mod download;
+mod elements;
 mod find;
 mod index;
 mod key;
@@ -29,11 +31,13 @@ use axum_core::response::Response;
 use gramme_api::Role;
 use gramme_runtime::driver::Handle;
 use hyper::http::request::Parts;
-use hyper::http::{HeaderMap, HeaderValue, StatusCode, header};
+use hyper::http::{HeaderMap, HeaderValue, Method, StatusCode, header};
+use maud::html;
 
+use self::download::Download;
 use crate::context::RequestContext;
 use crate::error::HttpError;
-use crate::{accept, admin, memory};
+use crate::{accept, admin, auth, memory};
 
 pub(crate) use plan::{PLAN_PATH, decide};
 
@@ -101,6 +105,12 @@ pub(crate) async fn get(
     parts: &Parts,
     tab: Tab,
 ) -> Result<Response, HttpError> {
+    if tab == Tab::Data
+        && let Some(download) = parts.uri.query().and_then(Download::parse)
+    {
+        auth::check_read(context, parts, download.key.bucket()).await?;
+        return download.respond(handle).await;
+    }
     let reports = admin::poll_status(handle).await?;
     let status = admin::render(&reports, handle);
     let content = match tab {
@@ -111,15 +121,34 @@ pub(crate) async fn get(
         Tab::Users => users::render(context),
     };
     let code = content.as_ref().map_or_else(HttpError::status, |_| StatusCode::OK);
-    let content = content.unwrap_or_else(|error| page::problem("This page cannot be shown", &error));
+    let content = content.unwrap_or_else(|error| page::failure(&error));
+    let content = html! { @if tab == Tab::Data { (data::find_form()) } (content) };
     let html = page::render(handle, tab, &status, &content).into_string();
     let mut reservation = memory::reservation(handle);
     reservation.resize(html.capacity()).await?;
-    let mut response = with_policy("text/html; charset=utf-8", html);
+    let mut response = page_response(html);
     *response.status_mut() = code;
+    Ok(memory::attach(response, reservation).await)
+}
+
+/// Returns `true` if a browser has sent the request to open a page of the console.
+pub(crate) fn is_page_request(parts: &Parts) -> bool {
+    let path = parts.uri.path();
+    parts.method == Method::GET
+        && (path == "/" || path.starts_with("/console/"))
+        && prefers_html(&parts.headers)
+}
+
+/// Renders an error as a page. It keeps its status and its headers, such as the challenge that makes a browser ask for a secret.
+pub(crate) fn error_page(error: HttpError) -> Response {
+    error.with_body(|error| page_response(page::render_error(error).into_string()))
+}
+
+fn page_response(html: String) -> Response {
+    let mut response = with_policy("text/html; charset=utf-8", html);
     // The addresses of pages contain keys.
     response.headers_mut().insert(header::REFERRER_POLICY, HeaderValue::from_static("strict-origin"));
-    Ok(memory::attach(response, reservation).await)
+    response
 }
 
 /// Returns `true` if the user of an authorized request has `role`.

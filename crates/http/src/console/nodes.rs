@@ -1,12 +1,14 @@
-//! The nodes page: the members with their share of the data, the nodes that own nothing yet, and the staged plan.
+//! The nodes page: the members with their share of the data, the nodes that own nothing yet, the staged plan, and the
+//! progress of the last one.
 
+use gramme_admin::health_check::CheckCode;
 use gramme_admin::status::StatusResponse;
 use gramme_runtime::driver::Handle;
 use maud::{Markup, html};
 
 use super::page::Column::{Number, Text};
 use super::page::{self, format_bytes, group_digits};
-use super::{Tab, plan};
+use super::{Tab, overview, plan};
 
 pub(super) async fn render(handle: &Handle, status: &StatusResponse) -> Markup {
     let staged = plan::staged(handle).await;
@@ -17,6 +19,21 @@ pub(super) async fn render(handle: &Handle, status: &StatusResponse) -> Markup {
         }
         // A separate element, so that the nodes are refreshed while the user types a confirmation.
         div #plan data-refresh { @if let Some(staged) = &staged { (plan::render(handle, staged, status)) } }
+        // The script reports the outcome of a decision here, where no refresh replaces it.
+        div #outcome role="status" tabindex="-1" {}
+        div #transfers data-refresh="always" { (transfers(status)) }
+    }
+}
+
+fn transfers(status: &StatusResponse) -> Markup {
+    let codes = [CheckCode::TransfersInProgress, CheckCode::TransfersPaused, CheckCode::ReceivingData];
+    let checks: Vec<_> = status.checks.iter().filter(|check| codes.contains(&check.code)).collect();
+    html! {
+        section {
+            h2 { "Transfers" }
+            @if checks.is_empty() { p { "No partitions are being transferred." } }
+            @for check in checks { p { (overview::health_check(check)) } }
+        }
     }
 }
 

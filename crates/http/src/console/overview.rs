@@ -3,8 +3,11 @@
 //! The requests come from the health reports that a status request collects anyway, which waits only briefly for a
 //! node that does not respond.
 
+use std::collections::BTreeMap;
+use std::time::Duration;
+
 use gramme_admin::health_check::{HealthCheck, Severity};
-use gramme_admin::status::{MemberStatus, StatusResponse};
+use gramme_admin::status::{MemberStatus, NodeState, StatusResponse};
 use gramme_api::{ClientRequest, ClusterStatus, Response as NodeResponse};
 use gramme_quorum::Quorum;
 use gramme_runtime::driver::Handle;
@@ -16,7 +19,7 @@ use super::chart::{chart, format_compact};
 use super::page::Column::{Number, Text};
 use super::page::{self, group_digits, with_commands};
 use super::strip::{self, PartitionHealth, RingHealth};
-use super::{Tab, has_role, plan};
+use super::{Tab, has_role, plan, text};
 use crate::error::HttpError;
 
 /// A rate or latency that the page shows for the cluster, for each node, and as a chart.
@@ -62,7 +65,7 @@ pub(super) async fn render(
 }
 
 /// Renders a health check as `SEVERITY code: message`.
-fn health_check(check: &HealthCheck) -> Markup {
+pub(super) fn health_check(check: &HealthCheck) -> Markup {
     html! { b { (check.label()) } ": " (with_commands(&check.message)) }
 }
 
@@ -75,6 +78,7 @@ fn health_checks(status: &StatusResponse) -> Markup {
             @if !status.healthy && status.quorum_available {
                 p { "Every key still has a quorum of reachable replicas." }
             }
+            (unreachable_zones(status))
             @for check in problems { p { (health_check(check)) } }
         }
         @if !notes.is_empty() {
@@ -84,6 +88,24 @@ fn health_checks(status: &StatusResponse) -> Markup {
             }
         }
     }
+}
+
+/// Names the zones in which all members are down, each with the age of the oldest write that it may lack.
+fn unreachable_zones(status: &StatusResponse) -> Markup {
+    let mut zones: BTreeMap<&str, Vec<&MemberStatus>> = BTreeMap::new();
+    for node in status.nodes.iter().filter(|node| !node.zone.is_empty()) {
+        zones.entry(&node.zone).or_default().push(node);
+    }
+    zones.retain(|_, members| members.iter().all(|node| node.state == NodeState::Down));
+    html! { @for (zone, members) in zones {
+        @let lags: Option<Vec<u64>> = members.iter().map(|node| node.replication_lag_ms).collect();
+        p {
+            "No node of the zone " b { (text::name(zone.as_bytes())) } " is reachable. "
+            @if let Some(lag_ms) = lags.into_iter().flatten().max() {
+                "It may lack the writes of the last " (page::format_duration(Duration::from_millis(lag_ms))) "."
+            } @else { "Its replication lag is unknown." }
+        }
+    } }
 }
 
 fn traffic_of<'a>(reports: &'a ClusterStatus, node: &MemberStatus) -> Option<&'a Traffic> {

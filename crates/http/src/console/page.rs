@@ -14,6 +14,35 @@ use crate::error::HttpError;
 pub(super) fn render(handle: &Handle, current: Tab, status: &StatusResponse, content: &Markup) -> Markup {
     let title = if current == Tab::Overview { headline(status) } else { current.title() };
     let tabs = Tab::ALL.into_iter().filter(|tab| has_role(handle, tab.role()));
+    let header = html! {
+        h1 { (status.cluster) }
+        p {
+            "Gramme cluster, as seen by " (local_node_name(status))
+            @if let Some(login) = admin::login(handle) { " · user " (&*login.name) }
+        }
+        (navigation(tabs, Some(current)))
+    };
+    document(&format!("{title} · {}", status.cluster), &header, content)
+}
+
+/// Renders the page for a request that has failed before the status was known. It reveals nothing about the cluster,
+/// because the user may not have signed in.
+pub(super) fn render_error(error: &HttpError) -> Markup {
+    let header = html! { h1 { "Gramme" } (navigation(Tab::ALL.into_iter(), None)) };
+    document("Error · Gramme", &header, &failure(error))
+}
+
+fn navigation(tabs: impl Iterator<Item = Tab>, current: Option<Tab>) -> Markup {
+    html! {
+        nav aria-label="Pages" {
+            @for tab in tabs {
+                a href=(tab.path()) aria-current=[(Some(tab) == current).then_some("page")] { (tab.title()) }
+            }
+        }
+    }
+}
+
+fn document(title: &str, header: &Markup, content: &Markup) -> Markup {
     html! {
         (DOCTYPE)
         html lang="en" {
@@ -21,24 +50,13 @@ pub(super) fn render(handle: &Handle, current: Tab, status: &StatusResponse, con
                 meta charset="utf-8";
                 meta name="viewport" content="width=device-width, initial-scale=1";
                 meta name="color-scheme" content="light dark";
-                title { (title) " · " (status.cluster) }
+                title { (title) }
                 link rel="icon" href="data:,";
                 link rel="stylesheet" href="/console.css";
                 script src="/console.js" defer {}
             }
             body {
-                header {
-                    h1 { (status.cluster) }
-                    p {
-                        "Gramme cluster, as seen by " (local_node_name(status))
-                        @if let Some(login) = admin::login(handle) { " · user " (&*login.name) }
-                    }
-                    nav aria-label="Pages" {
-                        @for tab in tabs {
-                            a href=(tab.path()) aria-current=[(tab == current).then_some("page")] { (tab.title()) }
-                        }
-                    }
-                }
+                header { (header) }
                 main { p #outdated role="alert" {} (content) p #paused role="status" {} }
             }
         }
@@ -51,6 +69,11 @@ pub(super) const fn headline(status: &StatusResponse) -> &'static str {
 
 pub(super) fn local_node_name(status: &StatusResponse) -> &str {
     status.nodes.iter().find(|node| node.is_self).map_or("this node", |node| node.name.as_str())
+}
+
+/// Renders the error that takes the place of a page's content.
+pub(super) fn failure(error: &HttpError) -> Markup {
+    html! { div #failure { (problem("This page cannot be shown", error)) } }
 }
 
 /// Renders a section that explains why its content is missing.

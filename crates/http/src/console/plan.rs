@@ -82,7 +82,6 @@ pub(super) fn render(handle: &Handle, view: &PlanView, status: &StatusResponse) 
                     }
                     button.primary name="decision" value="commit" { "Commit" }
                     button name="decision" value="discard" formnovalidate { "Abort" }
-                    output {}
                 }
                 noscript {
                     p { "The buttons need JavaScript. Run " code { "gramme plan commit --id " (view.id()) } " instead." }

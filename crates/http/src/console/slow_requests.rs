@@ -1,10 +1,13 @@
 //! The page with this node's slow log.
 
 use gramme_admin::status::StatusResponse;
+use gramme_index::IndexName;
+use gramme_object::Key;
 use gramme_runtime::driver::Handle;
-use gramme_runtime::slow_log::SlowEntry;
+use gramme_runtime::slow_log::{INDEX_QUERY, RANGE_QUERY, SlowEntry};
 use maud::{Markup, html};
 
+use super::location::{IndexSearch, Location};
 use super::page::Column::{Number, Text};
 use super::page::{self, format_bytes, format_duration, group_digits};
 use super::{Tab, data, text};
@@ -22,7 +25,7 @@ pub(super) fn render(handle: &Handle, status: &StatusResponse) -> Markup {
             td.number { (group_digits(duration.as_millis() as u64)) " ms" }
             td.number { (format_bytes(request.bytes as u64)) }
             td { (request.command) " " small { (request.interface) } }
-            td.text { @if let Some(key) = &request.key { (data::key_link(key)) } }
+            td.text { @if let Some(key) = &request.key { (data::link(key, &target(request.command, key))) } }
             td { (request.client) " " small { (text::clipped(request.client_name.as_bytes())) } }
         } }
     };
@@ -38,5 +41,15 @@ pub(super) fn render(handle: &Handle, status: &StatusResponse) -> Markup {
             }
             @if entries.is_empty() { p { "There are none." } } @else { (page::table("Slow requests", &columns, &rows)) }
         }
+    }
+}
+
+/// Returns the page of the key, index or key range that a request has used.
+fn target(command: &str, key: &Key) -> Location {
+    match command {
+        INDEX_QUERY => IndexName::new(key.bucket_type(), key.bucket(), &String::from_utf8_lossy(key.key()))
+            .map_or(Location::Home, |index| Location::Index(IndexSearch::new(index))),
+        RANGE_QUERY => Location::keys(key.bucket_type(), key.bucket(), key.key()),
+        _ => Location::key(key),
     }
 }

@@ -33,7 +33,10 @@ fn escape_except(bytes: &[u8], allowed: &[char]) -> String {
     for chunk in bytes.utf8_chunks() {
         let text = chunk.valid();
         for (at, character) in text.char_indices() {
-            if is_control(character) && !allowed.contains(&character) || text[at..].starts_with("\\x") {
+            let is_printable = !is_control(character)
+                || allowed.contains(&character)
+                || is_joiner(character) && text[..at].ends_with(can_be_joined);
+            if !is_printable || text[at..].starts_with("\\x") {
                 push_escaped(&mut out, &text.as_bytes()[at..at + character.len_utf8()]);
             } else {
                 out.push(character);
@@ -42,6 +45,16 @@ fn escape_except(bytes: &[u8], allowed: &[char]) -> String {
         push_escaped(&mut out, chunk.invalid());
     }
     out
+}
+
+/// Returns `true` for the zero-width non-joiner and joiner, which are part of the spelling of Persian words and of emoji.
+const fn is_joiner(character: char) -> bool {
+    matches!(character, '\u{200c}' | '\u{200d}')
+}
+
+/// Returns `true` if a joiner after `character` can be visible. Otherwise it would only make two names look the same.
+fn can_be_joined(character: char) -> bool {
+    !character.is_ascii() && !is_control(character)
 }
 
 /// Replaces each `\xNN` with its byte. Any other backslash stands for itself.
@@ -168,6 +181,14 @@ mod tests {
             assert!(!text.contains(is_control), "{text}");
             assert_eq!(unescape(text.as_bytes()), name, "{text}");
         }
+    }
+
+    #[test]
+    fn joiners_are_escaped_only_if_they_join_nothing() {
+        for text in ["می\u{200c}خواهم", "👩\u{200d}💻"] {
+            assert_eq!(escape(text.as_bytes()), text);
+        }
+        assert_eq!(escape("ad\u{200d}min".as_bytes()), r"ad\xe2\x80\x8dmin");
     }
 
     #[test]

@@ -12,6 +12,7 @@ use crate::error::HttpError;
 
 pub(super) fn render(context: &RequestContext) -> Result<Markup, HttpError> {
     let users = auth::users(context)?;
+    let now = context.handle.shared.clock.unix_time().as_secs();
     let rows = html! {
         @for (name, user) in users.all() { tr {
             th scope="row" { (name) }
@@ -22,9 +23,15 @@ pub(super) fn render(context: &RequestContext) -> Result<Markup, HttpError> {
                     (page::time(&context.handle, Duration::from_secs(user.secret.expires_at)))
                 }
             }
+            td {
+                @if let Some(old) = user.old_secret.filter(|old| !old.is_expired(now)) {
+                    (page::time(&context.handle, Duration::from_secs(old.expires_at)))
+                }
+            }
         } }
     };
-    let columns = ["user", "role", "restricted to buckets", "secret expires"].map(Column::Text);
+    let columns = ["user", "role", "restricted to buckets", "secret expires", "old secret valid until"]
+        .map(Column::Text);
     Ok(html! {
         section {
             h2 { "Users" }

@@ -184,8 +184,8 @@ fn console_shows_availability_backups_and_properties() -> anyhow::Result<()> {
     supervise!();
     let mut cluster = TestCluster::start(3)?;
     cluster.run(&["props", "0", "w=1", "ttl=1h"])?;
-    Visitor::add(&cluster, &["web", "--role", "read"])?
-        .expect("/console/data?type=redis&bucket=0", "w=1, ttl=1h")?;
+    let reader = Visitor::add(&cluster, &["web", "--role", "read"])?;
+    reader.expect("/console/data?type=redis&bucket=0", "w=1, ttl=1h")?;
     let monitor = Visitor::add(&cluster, &["watcher", "--role", "monitor"])?;
     ensure!(!monitor.expect("/", "last complete backup: none")?.contains("/console/"));
     cluster.kill(2)?;
@@ -194,7 +194,103 @@ fn console_shows_availability_backups_and_properties() -> anyhow::Result<()> {
     cluster.kill(1)?;
     wait_for("the overview promises no quorum", || {
         monitor.open("/").is_ok_and(|page| !page.contains("still has a quorum"))
-    })
+    })?;
+    let page = reader.expect("/console/data?type=default&bucket=b", "The keys cannot be listed")?;
+    ensure!(page.contains("Properties: N=3") && page.contains("Find a key"), "{page}");
+    Ok(())
+}
+
+/// Starts a single node, and signs in as an admin.
+fn single_node() -> anyhow::Result<(TestCluster, Visitor)> {
+    let cluster = TestCluster::builder(1).setting("slow_log_threshold_ms", 0).start()?;
+    let admin = Visitor::add(&cluster, &["ada", "--role", "admin"])?;
+    Ok((cluster, admin))
+}
+
+/// Returns the address of the last link before `label`.
+fn link_before(page: &str, label: &str) -> anyhow::Result<String> {
+    let link = page.split_once(label).and_then(|(before, _)| links(before).pop());
+    link.with_context(|| format!("{label} is not in {page}"))
+}
+
+#[test]
+fn console_downloads_the_shown_bytes() -> anyhow::Result<()> {
+    supervise!();
+    let (cluster, admin) = single_node()?;
+    let node = cluster.http(0);
+    node.put("/buckets/b/keys/zipped", &[("content-encoding", "gzip")], b"\x1f\x8b")?.assert_status(204)?;
+    node.put("/buckets/b/keys/%2e%2e", &[], b"dots")?.assert_status(204)?;
+    let reader = Visitor::add(&cluster, &["web", "--role", "read", "--bucket", "other"])?;
+    for (query, value) in
+        [("type=default&bucket=b&key=zipped", &b"\x1f\x8b"[..]), ("type=default&bucket=b&key=..", b"dots")]
+    {
+        let link = link_before(&admin.open(&format!("/console/data?{query}"))?, "Download the value")?;
+        ensure!(node.get(&link)?.assert_body(value)?.header("content-encoding").is_none(), "{link}");
+        reader.open_with_status(&link, 403)?;
+    }
+    Ok(())
+}
+
+#[test]
+fn console_links_slow_queries_to_their_pages() -> anyhow::Result<()> {
+    supervise!();
+    let (cluster, admin) = single_node()?;
+    let node = cluster.http(0);
+    node.put("/buckets/b/keys/k", &[], b"not JSON")?.assert_status(204)?;
+    cluster.admin(0, &["index", "create", "b", "by-town", "--field", "town"])?;
+    wait_for("the index is built", || node.is_index_built("/buckets/b/indexes/by-town"))?;
+    node.get("/buckets/b/indexes/by-town/keys")?.assert_status(200)?;
+    let link = link_before(&admin.open("/console/slow-requests")?, "b/by-town")?;
+    admin.expect(&link, "Index by-town")?;
+    admin.expect(&link, "skipped keys").map(drop)
+}
+
+#[test]
+fn console_errors_are_pages() -> anyhow::Result<()> {
+    supervise!();
+    let (cluster, admin) = single_node()?;
+    let monitor = Visitor::add(&cluster, &["watcher", "--role", "monitor"])?;
+    let stranger = Visitor { authorization: "Bearer wrong".to_owned(), ..admin };
+    for (visitor, path, status) in [(&monitor, "/console/nodes", 403), (&stranger, "/", 401)] {
+        let page = visitor.open_with_status(path, status)?;
+        ensure!(page.contains("<nav") && page.contains("This page cannot be shown"), "{page}");
+    }
+    let headers = [("accept", "text/html"), ("authorization", "Bearer wrong")];
+    stranger
+        .node
+        .send("GET", "/", &headers, b"")?
+        .assert_header("www-authenticate", "Basic realm=\"gramme\"")?;
+    Ok(())
+}
+
+#[test]
+fn console_pages_through_and_filters_collections() -> anyhow::Result<()> {
+    supervise!();
+    let cluster = TestCluster::start(1)?;
+    write_examples(&cluster)?;
+    let admin = Visitor::add(&cluster, &["ada", "--role", "admin"])?;
+    let path = "/console/data?type=redis&bucket=0&key=tags";
+    let last = admin.expect(&format!("{path}&offset=200"), "201 to 250 of 250 members")?;
+    admin.expect(&link_before(&last, "Previous page")?, "101 to 200 of 250 members")?;
+    let first = admin.expect(&format!("{path}&prefix=tag1"), "1 to 100 of 111 members")?;
+    admin.expect(&link_before(&first, "Next page")?, "101 to 111 of 111 members")?;
+    admin.expect("/console/data?type=redis&bucket=0&key=scores&prefix=b", "1 to 1 of 1 members").map(drop)
+}
+
+#[test]
+fn console_counts_only_keys_that_exist() -> anyhow::Result<()> {
+    supervise!();
+    let (cluster, admin) = single_node()?;
+    let node = cluster.http(0);
+    node.put("/buckets/b/keys/k", &[], b"live")?.assert_status(204)?;
+    node.put("/types/lww/buckets/b/keys/k", &[], b"other")?.assert_status(204)?;
+    admin.expect("/console/data?find=b/k", "Several keys have this name")?;
+    node.send("DELETE", "/types/lww/buckets/b/keys/k", &[], b"")?.assert_status(204)?;
+    admin.expect("/console/data?find=b/k", "<code>live</code>")?;
+
+    cluster.admin(0, &["props", "0", "strict_keys=lock*"])?;
+    node.put("/types/redis/buckets/0/keys/lock", &[], b"ann")?.assert_status(204)?;
+    admin.expect("/console/data?type=redis&bucket=0", "No plain keys were found").map(drop)
 }
 
 fn values_are_shown_by_type(admin: &Visitor) -> anyhow::Result<()> {

@@ -9,7 +9,7 @@ use gramme_object::{Command, Content, Key, WriteOp};
 use super::ClientId;
 use super::handle::Shared;
 use crate::metrics::Interface;
-use crate::slow_log::SlowRequest;
+use crate::slow_log::{INDEX_QUERY, RANGE_QUERY, SlowRequest};
 
 /// The parts of a running request that the slow log needs.
 pub(super) struct Subject {
@@ -24,10 +24,10 @@ impl Subject {
     pub(super) fn of(request: &ClientRequest) -> Option<Self> {
         let (command, key, written) = match request {
             ClientRequest::Get(get) => ("get", &get.key, 0),
-            ClientRequest::Range(query) => ("range", &query.prefix, 0),
+            ClientRequest::Range(query) => (RANGE_QUERY, &query.prefix, 0),
             ClientRequest::IndexQuery(query) => {
                 let key = query.index.key(query.index.name.as_bytes()).ok()?;
-                return Some(Self { command: "index-query", key, written: 0 });
+                return Some(Self { command: INDEX_QUERY, key, written: 0 });
             }
             ClientRequest::Put(put) => match &put.change {
                 WriteOp::Put(content) => ("put", &put.key, content.as_body().len()),

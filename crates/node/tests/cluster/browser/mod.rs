@@ -170,6 +170,7 @@ fn check_changes_and_failures(browser: &Browser) -> anyhow::Result<()> {
     first.send("POST", "/admin/transfers", JSON, br#"{"paused": true}"#)?.assert_status(200)?;
     first.stage(&[Change::SetWeight { node: nodes.node_id(1)?, weight: 50 }])?.assert_status(200)?;
     browser.check("committed", &home, &["Review the plan", "Commit"], "The plan was committed")?;
+    browser.check("progress", &plan, &[], "partitions are waiting")?;
     browser.check("transferring", &home, &[], "are being transferred to other nodes")?;
     first.send("POST", "/admin/transfers", JSON, br#"{"paused": false}"#)?.assert_status(200)?;
 
