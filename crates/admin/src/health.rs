@@ -21,13 +21,6 @@ use crate::status::{
     MemberStatus, NodeState, PendingRepair, StatusResponse, UnassignedNode,
 };
 
-/// The prefix of the health check message that tells operators not to stop a node yet. `gramme status --wait`
-/// replaces it.
-pub const NOT_READY_PREFIX: &str = "do not stop a node yet: ";
-/// The suffix of the `not-safe-to-stop` health check message, which suggests running `gramme status --wait`.
-/// `gramme status --wait` omits it.
-pub const WAIT_HINT: &str = ". Run `gramme status --wait` to wait until it is safe.";
-
 const RESCUE_MODE_MESSAGE: &str = "this node is running in rescue mode, only so that its data can be backed up. Run `gramme backup saved \
      --create --partial --config FILE` on this machine, stop the node, and run `gramme restore saved --all \
      --allow-incomplete --existing keep-both` against the cluster. This also restores values that were deleted or overwritten since the node was removed.";
@@ -110,7 +103,7 @@ pub fn evaluate(status: &mut StatusResponse, is_stable: bool) {
     checks.extend(too_few_replicas(status));
     let is_error = |check: &HealthCheck| check.severity == Severity::Error;
     if !is_stable && !checks.iter().any(is_error) {
-        checks.insert(0, HealthCheck::new(CheckCode::NotSafeToStop, not_ready_message(status)));
+        checks.insert(0, not_safe_to_stop(status));
     }
     checks.extend(status.nodes.iter().filter_map(|node| degraded_node(status, node)));
     checks.extend(expired_secret(status));
@@ -347,8 +340,30 @@ fn has_spare_owner(status: &StatusResponse) -> bool {
     status.n >= 3 && status.nodes.len() >= 3 && !status.under_replicated && faulty.len() <= 1
 }
 
-/// Builds the `not-safe-to-stop` message, which lists conditions that resolve without operator action.
-fn not_ready_message(status: &StatusResponse) -> String {
+/// The reason for the check `not-safe-to-stop`, with node IDs in place of names.
+pub enum StopBlocker {
+    /// The only fault is that this member is degraded, so it may be stopped, but no other may.
+    DegradedMember(String),
+    /// A description of conditions that resolve without operator action.
+    Pending(String),
+}
+
+fn not_safe_to_stop(status: &StatusResponse) -> HealthCheck {
+    let message = match stop_blocker(status) {
+        StopBlocker::DegradedMember(name) => {
+            format!("do not stop a node other than {name}, which is degraded and may lack recent writes.")
+        }
+        StopBlocker::Pending(conditions) => {
+            format!(
+                "do not stop a node yet: {conditions}. Run `gramme status --wait` to wait until it is safe."
+            )
+        }
+    };
+    HealthCheck::new(CheckCode::NotSafeToStop, message)
+}
+
+/// Explains why a cluster with the check `not-safe-to-stop` is not healthy.
+pub fn stop_blocker(status: &StatusResponse) -> StopBlocker {
     let moves = status.partitions_transferring > 0 || status.under_replicated;
     let reasons = [
         "no response from",
@@ -380,9 +395,7 @@ fn not_ready_message(status: &StatusResponse) -> String {
         && has_spare_owner(status)
         && !moves
     {
-        return format!(
-            "do not stop a node other than {name}, which is degraded and may lack recent writes."
-        );
+        return StopBlocker::DegradedMember(name.to_owned());
     }
     let messages = reasons.iter().enumerate().filter_map(|(at, text)| {
         let node_ids = member_ids(status, |node| reason(node) == Some(at));
@@ -392,7 +405,7 @@ fn not_ready_message(status: &StatusResponse) -> String {
         (!degraded.is_empty()).then(|| format!("recent writes may be missing on {}", degraded.join(", ")));
     let text: Vec<String> =
         messages.chain(late).chain(moves.then(|| "partitions are being transferred".to_owned())).collect();
-    format!("{NOT_READY_PREFIX}{}{WAIT_HINT}", text.join("; "))
+    StopBlocker::Pending(text.join("; "))
 }
 
 /// Reports when several members are not quorum-eligible, because their recoveries may be waiting for each
@@ -952,7 +965,10 @@ mod tests {
 
         status.nodes[1].quorum_eligible = Some(false);
         evaluate(&mut status, false);
-        assert!(status.checks[0].message.starts_with(NOT_READY_PREFIX), "quorums need n3 now: {status:?}");
+        assert!(
+            status.checks[0].message.starts_with("do not stop a node yet"),
+            "quorums need n3 now: {status:?}"
+        );
     }
 
     #[test]

@@ -16,6 +16,9 @@ pub struct PlanResponse {
     pub layout: LayoutVersion,
     /// A description of each layout change in the plan.
     pub changes: Vec<String>,
+    /// The IDs of the nodes that the plan force-removes.
+    #[serde(default)]
+    pub force_removed: Vec<String>,
     pub n: BeforeAfter<u8>,
     /// The N that the operator has set.
     pub wanted_n: BeforeAfter<u8>,
@@ -93,9 +96,6 @@ pub struct DataLossResponse {
     pub members: usize,
 }
 
-/// The text prefix that identifies a force-removal among the descriptions of staged layout changes.
-pub const FORCE_REMOVE_PREFIX: &str = "force-remove ";
-
 /// The warning that is printed before nodes are force-removed.
 pub const FORCE_REMOVE_WARNING: &str = "Continue only if these nodes are permanently lost: the cluster will never accept them again. If this \
      is a network partition, wait. Both sides keep running and exchange their writes when they reconnect.";
@@ -151,7 +151,7 @@ pub fn render(view: &PlanResponse, names: &NodeNames) -> String {
     if lost_partitions + quorum_lost > 0 {
         output += &render_data_loss(total as usize, lost_partitions, quorum_lost);
     }
-    if view.changes.iter().any(|change| change.starts_with(FORCE_REMOVE_PREFIX)) {
+    if !view.force_removed.is_empty() {
         output += &format!("{FORCE_REMOVE_WARNING}\n");
     }
     let owners = view.nodes.iter().filter(|node| node.after > 0);
@@ -251,7 +251,7 @@ mod tests {
         view.nodes[0].zone = "north".to_owned();
         assert!(render(&view, &names).contains("`gramme plan set-zone b ZONE`"));
         assert!(!output.contains(FORCE_REMOVE_WARNING), "{output}");
-        view.changes.push(format!("{FORCE_REMOVE_PREFIX}a"));
+        view.force_removed.push("a".to_owned());
         assert!(render(&view, &names).contains(FORCE_REMOVE_WARNING));
     }
 

@@ -290,7 +290,7 @@ fn render_node(node: &NodeStatus, status: &ClusterStatus, handle: &Handle) -> Me
         needs_anti_entropy: node.needs_anti_entropy,
         split_brain: node.sees_split_brain,
         unresponsive: node.host.is_unresponsive,
-        degraded: node.degradation.filter(|_| node.state != MemberState::Down).map(degradation),
+        degraded: shown_degradation(node).map(degradation),
         unacknowledged_writes: node.has_unacknowledged_writes,
         pending_repair: repair.map(pending_repair),
         repair_shortfall_bytes: match repair {
@@ -318,6 +318,15 @@ fn render_node(node: &NodeStatus, status: &ClusterStatus, handle: &Handle) -> Me
             elapsed_ms: millis(exchange.elapsed_us),
         }),
     }
+}
+
+/// Returns the degradation of `node`, unless its silence explains it. The links to a node that has crashed count as slow.
+fn shown_degradation(node: &NodeStatus) -> Option<peer::Degradation> {
+    node.degradation.filter(|cause| match node.state {
+        MemberState::Alive => true,
+        MemberState::Suspect => *cause != peer::Degradation::Network,
+        MemberState::Down => false,
+    })
 }
 
 const fn degradation(cause: peer::Degradation) -> Degradation {

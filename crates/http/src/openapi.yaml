@@ -1027,6 +1027,7 @@ components:
       properties:
         id: { type: string, description: Identifies the changes and their outcome. Pass it to /admin/plan/commit }
         changes: { type: array, items: { type: string } }
+        force_removed: { type: array, items: { $ref: "#/components/schemas/NodeId" } }
         nodes:
           type: array
           items: { type: object, required: [id, state, zone, weight, before, after] }

@@ -4,8 +4,7 @@
 use axum_core::body::Body;
 use axum_core::response::Response;
 use gramme_admin::plan::{
-    BeforeAfter, CommitRequest, DataLossResponse, FORCE_REMOVE_PREFIX, PlanResponse, PlannedNode,
-    UnsafeRecoverRequest,
+    BeforeAfter, CommitRequest, DataLossResponse, PlanResponse, PlannedNode, UnsafeRecoverRequest,
 };
 use gramme_admin::ring::{
     LayoutVersion, LimitRequest, NodeAddresses, NodeTransfers, PauseRequest, RingMember, RingResponse,
@@ -267,6 +266,12 @@ pub(crate) fn render_plan(view: &PlanView) -> PlanResponse {
         id: view.id(),
         layout: LayoutVersion { generation: view.layout.generation, version: view.layout.version },
         changes: view.changes.iter().map(render_change).collect(),
+        force_removed: view
+            .changes
+            .iter()
+            .filter_map(PlanChange::force_removed_node)
+            .map(|id| id.to_string())
+            .collect(),
         n: BeforeAfter { before: view.replicas.0, after: view.replicas.1 },
         wanted_n: BeforeAfter { before: view.wanted_replicas.0, after: view.wanted_replicas.1 },
         partition_count: BeforeAfter { before: view.partition_count.0, after: view.partition_count.1 },
@@ -288,7 +293,7 @@ pub(crate) fn render_change(change: &PlanChange) -> String {
             format!("add {id}, weight {weight}")
         }
         PlanChange::Add(Member { id, zone, weight }) => format!("add {id}, zone {zone}, weight {weight}"),
-        PlanChange::ForceRemove(id) => format!("{FORCE_REMOVE_PREFIX}{id}"),
+        PlanChange::ForceRemove(id) => format!("force-remove {id}"),
         PlanChange::Remove(id) => format!("remove {id}"),
         PlanChange::Revoke(id) => format!("revoke client {id}"),
         PlanChange::Replace { old, new } => format!("replace {old} by {new}"),

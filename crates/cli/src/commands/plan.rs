@@ -45,16 +45,14 @@ fn perform(args: &PlanArgs, client: &HttpClient, names: &mut NodeNames) -> anyho
     let ids = |names: &NodeNames, lost: &[String]| {
         lost.iter().map(|node| names.resolve_id(node)).collect::<Result<Vec<_>, _>>()
     };
-    let (view, output) = match &args.command {
+    let (view, state) = match &args.command {
         PlanCommand::Apply(apply_args) => match apply::run(apply_args, client, names)? {
             Outcome::Unchanged(_) if !args.json => return write_stdout(UNCHANGED_MESSAGE.as_bytes()),
-            Outcome::Unchanged(view) => (view, UNCHANGED_MESSAGE),
-            Outcome::Previewed(view) => {
-                (view, "\nnothing was changed; to commit this plan, omit --dry-run\n")
-            }
-            Outcome::Committed(view) => (view, COMMITTED_MESSAGE),
+            Outcome::Unchanged(view) => (view, PlanState::Unchanged),
+            Outcome::Previewed(view) => (view, PlanState::Previewed),
+            Outcome::Committed(view) => (view, PlanState::Committed),
             Outcome::Unconfirmed { view, options } => {
-                print_plan(args, &view, "\n", names)?;
+                print_plan(args, &view, PlanState::Unconfirmed, names)?;
                 let message = format!(
                     "this plan shrinks the cluster; nothing was changed. If that is intended, add `{options}`"
                 );
@@ -67,12 +65,12 @@ fn perform(args: &PlanArgs, client: &HttpClient, names: &mut NodeNames) -> anyho
         | PlanCommand::Change(_) => {
             let requested = requested_changes(&args.command);
             let resolved = requested.iter().map(|change| names::resolve(names, client, change));
-            (stage(client, resolved.collect::<Result<_, _>>()?)?, STAGED_MESSAGE)
+            (stage(client, resolved.collect::<Result<_, _>>()?)?, PlanState::Staged)
         }
-        PlanCommand::Show => (client.admin("GET", "/admin/plan")?, STAGED_MESSAGE),
+        PlanCommand::Show => (client.admin("GET", "/admin/plan")?, PlanState::Staged),
         PlanCommand::Commit { id: None } => {
             let view = client.admin("GET", "/admin/plan")?;
-            print_plan(args, &view, "\n", names)?;
+            print_plan(args, &view, PlanState::Unconfirmed, names)?;
             let PlanResponse { id, .. } = parse_json(&view)?;
             let message =
                 format!("nothing was changed; to commit this plan, run `gramme plan commit --id {id}`");
@@ -80,21 +78,34 @@ fn perform(args: &PlanArgs, client: &HttpClient, names: &mut NodeNames) -> anyho
         }
         PlanCommand::Commit { id } => {
             let body = serde_json::to_vec(&CommitRequest { id: id.clone() })?;
-            (post_with_retries(client, "/admin/plan/commit", body)?, COMMITTED_MESSAGE)
+            (post_with_retries(client, "/admin/plan/commit", body)?, PlanState::Committed)
         }
         PlanCommand::UnsafeRecover { lost, accept_data_loss: false } => {
             return print_data_loss(client, args.json, &ids(names, lost)?);
         }
         PlanCommand::UnsafeRecover { lost, accept_data_loss: true } => {
-            (unsafe_recover(client, &ids(names, lost)?, true)?, COMMITTED_MESSAGE)
+            (unsafe_recover(client, &ids(names, lost)?, true)?, PlanState::Committed)
         }
-        PlanCommand::Abort => (client.admin("DELETE", "/admin/plan")?, "\ndiscarded; nothing was changed\n"),
+        PlanCommand::Abort => (client.admin("DELETE", "/admin/plan")?, PlanState::Discarded),
     };
-    print_plan(args, &view, output, names)
+    print_plan(args, &view, state, names)
 }
 
-/// Prints the plan in the JSON `view`. As text, it is followed by `output`.
-fn print_plan(args: &PlanArgs, view: &[u8], output: &str, names: &NodeNames) -> anyhow::Result<()> {
+/// The state in which a command leaves the plan that it prints.
+#[derive(Clone, Copy)]
+enum PlanState {
+    Staged,
+    /// The cluster already matches the layout file.
+    Unchanged,
+    Previewed,
+    /// The command lacks a confirmation, which its error names.
+    Unconfirmed,
+    Committed,
+    Discarded,
+}
+
+/// Prints the plan in the JSON `view`. As text, it is followed by a description of `state`.
+fn print_plan(args: &PlanArgs, view: &[u8], state: PlanState, names: &NodeNames) -> anyhow::Result<()> {
     if args.json {
         return write_stdout(view);
     }
@@ -102,16 +113,20 @@ fn print_plan(args: &PlanArgs, view: &[u8], output: &str, names: &NodeNames) -> 
     let is_empty = view.changes.is_empty();
     let is_upgrade = view.cluster_version.before != view.cluster_version.after;
     let staged = format!(
-        "{STAGED_MESSAGE}; apply these changes with `gramme plan commit --id {}`, or discard them with \
+        "\nnothing has changed yet; apply these changes with `gramme plan commit --id {}`, or discard them with \
          `gramme plan abort`\n",
         view.id
     );
-    let output = match output {
-        STAGED_MESSAGE if is_empty => "\nnothing is staged\n",
-        STAGED_MESSAGE => staged.as_str(),
+    let output = match state {
+        PlanState::Staged if is_empty => "\nnothing is staged\n",
+        PlanState::Staged => staged.as_str(),
+        PlanState::Unchanged => UNCHANGED_MESSAGE,
+        PlanState::Previewed => "\nnothing was changed; to commit this plan, omit --dry-run\n",
+        PlanState::Unconfirmed => "\n",
         // An upgrade starts no transfers.
-        COMMITTED_MESSAGE if is_upgrade => "\ncommitted\n",
-        other => other,
+        PlanState::Committed if is_upgrade => "\ncommitted\n",
+        PlanState::Committed => "\ncommitted; follow the progress with `gramme transfers --watch`\n",
+        PlanState::Discarded => "\ndiscarded; nothing was changed\n",
     };
     write_stdout((render(&view, names) + output).as_bytes())
 }
@@ -137,9 +152,7 @@ fn requested_changes(command: &PlanCommand) -> Vec<Change> {
     }
 }
 
-const STAGED_MESSAGE: &str = "\nnothing has changed yet";
 const UNCHANGED_MESSAGE: &str = "the cluster matches the file\n";
-const COMMITTED_MESSAGE: &str = "\ncommitted; follow the progress with `gramme transfers --watch`\n";
 
 /// Posts a layout change request, retrying while a node is unreachable but may have just started.
 fn post_with_retries(client: &HttpClient, path: &str, body: Vec<u8>) -> anyhow::Result<Vec<u8>> {
@@ -343,7 +356,7 @@ fn render_transfers(view: &TransfersResponse, names: &NodeNames) -> String {
 fn transfer_note(node: &NodeTransfers) -> String {
     let note = if node.state == NodeState::Down {
         "unreachable; start it, or continue without it (`gramme plan force-remove NODE`)"
-    } else if node.degraded {
+    } else if node.degraded && node.state == NodeState::Alive {
         "degraded; see `gramme status`, or continue without it (`gramme plan force-remove NODE`)"
     } else if !node.responded {
         "has not reported yet"

@@ -5,8 +5,9 @@ use std::time::Duration;
 
 use comfy_table::{Table, presets};
 use console::style;
-use gramme_admin::health::{NOT_READY_PREFIX, WAIT_HINT};
+use gramme_admin::health::{StopBlocker, stop_blocker};
 use gramme_admin::health_check::{CheckCode, Severity};
+use gramme_admin::names::NodeNames;
 use gramme_admin::plan::format_size;
 use gramme_admin::sanitize::printable_name;
 use gramme_admin::status::StatusResponse;
@@ -70,16 +71,7 @@ fn wait(client: &HttpClient) -> anyhow::Result<()> {
                     "each key has only one replica, so the cluster cannot become healthy",
                 ));
             }
-            Ok(status) => status
-                .checks
-                .first()
-                .map(|check| match check.code {
-                    CheckCode::NotSafeToStop => check.message.clone(),
-                    _ => check.to_string(),
-                })
-                .unwrap_or_default()
-                .replace(WAIT_HINT, "")
-                .replace(NOT_READY_PREFIX, "waiting: "),
+            Ok(status) => reason_to_wait(&status),
             Err(error) if is_unavailable(&error) => format!("{error:#}"),
             Err(error) => return Err(error),
         };
@@ -88,6 +80,18 @@ fn wait(client: &HttpClient) -> anyhow::Result<()> {
             last_text = text;
         }
         std::thread::sleep(POLL_INTERVAL);
+    }
+}
+
+fn reason_to_wait(status: &StatusResponse) -> String {
+    let Some(check) = status.checks.first() else { return String::new() };
+    match (check.code, stop_blocker(status)) {
+        // The check's own message advises this command.
+        (CheckCode::NotSafeToStop, StopBlocker::Pending(conditions)) => {
+            format!("waiting: {}", NodeNames::from_status(status).replace_ids(&conditions))
+        }
+        (CheckCode::NotSafeToStop, StopBlocker::DegradedMember(_)) => check.message.clone(),
+        _ => check.to_string(),
     }
 }
 

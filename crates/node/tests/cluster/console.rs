@@ -189,7 +189,13 @@ fn console_shows_availability_backups_and_properties() -> anyhow::Result<()> {
     let monitor = Visitor::add(&cluster, &["watcher", "--role", "monitor"])?;
     ensure!(!monitor.expect("/", "last complete backup: none")?.contains("/console/"));
     cluster.kill(2)?;
-    monitor.wait_for_text("/", "node-down")?;
+    let mut was_degraded = false;
+    wait_for("n3 is down", || {
+        let page = monitor.open("/").unwrap_or_default();
+        was_degraded |= page.contains("network responses of n3");
+        page.contains("node-down")
+    })?;
+    ensure!(!was_degraded, "a killed node was reported as degraded");
     monitor.wait_for_text("/", "Every key still has a quorum")?;
     cluster.kill(1)?;
     wait_for("the overview promises no quorum", || {
