@@ -15,6 +15,7 @@ use gramme_config::exit::{
 };
 use gramme_object::limits;
 use gramme_transport::raw::SERVER_NAME;
+use gramme_transport::rustls::{self, CertificateError};
 use serde::de::DeserializeOwned;
 use ureq::tls::{Certificate, PemItem, RootCerts, TlsConfig};
 use ureq::unversioned::resolver::{ResolvedSocketAddrs, Resolver};
@@ -373,11 +374,18 @@ impl HttpClient {
 
     /// Combines the failure of each node into one error, which is permanent if TLS has failed with all of them.
     fn unreachable_error(&self, failures: &[anyhow::Error]) -> anyhow::Error {
-        let is_expired = |failure: &anyhow::Error| format!("{failure:#}").to_lowercase().contains("expired");
+        let is_expired = |failure: &anyhow::Error| {
+            matches!(
+                certificate_error(failure),
+                Some(CertificateError::Expired | CertificateError::ExpiredContext { .. })
+            )
+        };
+        let is_untrusted =
+            |failure| matches!(certificate_error(failure), Some(CertificateError::UnknownIssuer));
         let describe = |failure| format!("{failure:#}{}", if is_expired(failure) { RENEW_HINT } else { "" });
         let descriptions: Vec<String> = failures.iter().map(describe).collect();
         let mut message = format!("no node is reachable ({})", descriptions.join("; "));
-        if !self.is_local_admin() && message.contains("UnknownIssuer") {
+        if !self.is_local_admin() && failures.iter().any(is_untrusted) {
             message += CACERT_HINT;
         }
         // Just after `gramme init`, the local node may still present the temporary certificate of a waiting node.
@@ -578,6 +586,16 @@ fn is_tls_failure(error: &ureq::Error) -> bool {
     }
 }
 
+/// Returns the reason that the server's certificate was rejected, if that is the cause of `failure`.
+fn certificate_error(failure: &anyhow::Error) -> Option<&CertificateError> {
+    let tls_error = match failure.downcast_ref::<ureq::Error>()? {
+        ureq::Error::Io(error) => error.get_ref()?.downcast_ref::<rustls::Error>()?,
+        ureq::Error::Rustls(error) => error,
+        _ => return None,
+    };
+    if let rustls::Error::InvalidCertificate(reason) = tls_error { Some(reason) } else { None }
+}
+
 fn is_not_sent(error: &ureq::Error) -> bool {
     match error {
         ureq::Error::Io(error) => matches!(
@@ -646,6 +664,19 @@ mod tests {
         let address = listener.local_addr().expect("an address");
         std::thread::spawn(move || listener.incoming().for_each(drop));
         assert_eq!(send_exit_code(&format!("https://{address}"), "PUT"), UNREACHABLE);
+    }
+
+    #[test]
+    fn advice_to_renew_depends_on_cause_instead_of_message() {
+        let client = client_with_patient_probes(&Endpoint::from_address("127.0.0.1:1"), Duration::ZERO);
+        let expired = rustls::Error::InvalidCertificate(CertificateError::Expired);
+        for (cause, is_expired) in [
+            (std::io::Error::new(std::io::ErrorKind::InvalidData, expired), true),
+            (std::io::Error::other("cannot resolve expired.example"), false),
+        ] {
+            let error = client.unreachable_error(&[anyhow::Error::new(ureq::Error::Io(cause)).context("n1")]);
+            assert_eq!(error.to_string().contains(RENEW_HINT), is_expired, "{error}");
+        }
     }
 
     /// Returns the address of a server that answers all requests with `status` and `body`.

@@ -2,10 +2,14 @@
 //!
 //! All commands of a migration can be repeated, so a write with an unknown outcome is simply sent again.
 
+use std::error::Error;
+use std::io;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::anyhow;
 use gramme_base::Backoff;
+use gramme_transport::rustls;
 use redis::{Pipeline, RedisError, RedisResult, ServerError, Value, cmd};
 
 use crate::server::Server;
@@ -96,9 +100,14 @@ impl<'a> Connection<'a> {
 fn is_transient(error: &RedisError) -> bool {
     match error.code() {
         Some(code) => TRANSIENT_CODES.contains(&code),
-        // The `redis` crate reports a rejected certificate as an I/O error, and does not expose its cause.
-        None => !error.to_string().contains("invalid peer certificate"),
+        None => !matches!(tls_error(error), Some(rustls::Error::InvalidCertificate(_))),
     }
+}
+
+/// Returns the TLS error that has caused `error`. rustls wraps it in an I/O error, and the `redis` crate that in an `Arc`.
+fn tls_error(error: &RedisError) -> Option<&rustls::Error> {
+    let cause = error.source()?.downcast_ref::<Arc<dyn Error + Send + Sync>>()?;
+    cause.downcast_ref::<io::Error>()?.get_ref()?.downcast_ref()
 }
 
 /// The retries of a step that has failed.
@@ -160,5 +169,17 @@ pub(crate) fn strings(reply: Value) -> Option<Vec<Vec<u8>>> {
         Value::Nil => Some(Vec::new()),
         Value::Array(items) => items.into_iter().map(string).collect(),
         other => string(other).map(|bytes| vec![bytes]),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rejected_certificate_is_not_retried() {
+        let rejected = rustls::Error::InvalidCertificate(rustls::CertificateError::UnknownIssuer);
+        assert!(!is_transient(&io::Error::new(io::ErrorKind::InvalidData, rejected).into()));
+        assert!(is_transient(&io::Error::from(io::ErrorKind::ConnectionReset).into()));
     }
 }

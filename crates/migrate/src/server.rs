@@ -157,7 +157,8 @@ impl Server {
         }
         let mut has_command = |words: &[&str]| {
             let reply = connection.query::<()>(cmd(words[0]).arg(&words[1..]));
-            !reply.is_err_and(|error| error.to_string().contains("unknown command"))
+            // The arguments are valid, so this code means that the command is unknown. Other failures have their own.
+            !reply.is_err_and(|error| error.code() == Some("ERR"))
         };
         let has_absolute_expiry = has_command(&["PEXPIRETIME", PROBE_KEY]);
         // Gramme would count the probe as an unsupported command.

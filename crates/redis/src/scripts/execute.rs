@@ -247,9 +247,9 @@ fn abort_error(replies: &Replies) -> Option<Reply> {
     split_messages(&mut error);
     let text = error.strip_prefix(b"-")?;
     // Every step on the key gets this error, and a command with several keys passes it on as its own.
-    let text = String::from_utf8_lossy(text.trim_ascii_end()).replace("; nothing was changed", "");
+    let text = String::from_utf8_lossy(text.trim_ascii_end());
     Some(Reply::Error(format!(
-        "{text}; nothing was changed in this key, but other keys may have been written"
+        "{text}. This applies to one key, which is unchanged; other keys may have been written"
     )))
 }
 
@@ -291,7 +291,8 @@ mod tests {
             let encoded = vec![Bytes::from(first), Bytes::from("\0\0\0\0-ERR no\r\n")];
             abort_error(&vec![Ok(gramme_object::Reply::Strings(encoded))])
         };
-        let expected = "ERR no; nothing was changed in this key, but other keys may have been written";
+        let expected =
+            "ERR no. This applies to one key, which is unchanged; other keys may have been written";
         assert_eq!(error_after(""), Some(Reply::Error(expected.to_owned())));
         assert_eq!(error_after(":1\r\n"), None);
     }

@@ -40,6 +40,14 @@ struct Placement {
     weight: u32,
 }
 
+/// Returns `true` if a member of the file has nested tables, which is how TOML reads a host name without quotes.
+fn has_unquoted_dot(text: &str) -> bool {
+    let file: toml::Table = toml::from_str(text).unwrap_or_default();
+    let members =
+        file.get("members").and_then(toml::Value::as_table).into_iter().flat_map(toml::Table::values);
+    members.filter_map(toml::Value::as_table).flat_map(toml::Table::values).any(toml::Value::is_table)
+}
+
 impl LayoutFile {
     /// Reads the file at `path`, or standard input if the path is `-`.
     pub(super) fn read(path: &Path) -> anyhow::Result<Self> {
@@ -58,10 +66,11 @@ impl LayoutFile {
         let file: Self = toml::from_str(text).map_err(|error| {
             let before = error.span().and_then(|span| text.get(..span.start)).unwrap_or_default();
             let number = before.split('\n').count();
-            // TOML reads a host name without quotes as nested tables.
-            let is_dotted = error.message().starts_with("unknown field")
-                && text.lines().nth(number - 1).is_some_and(|line| line.contains('.'));
-            anyhow!("line {number}: {}{}", error.message(), if is_dotted { QUOTE_HINT } else { "" })
+            anyhow!(
+                "line {number}: {}{}",
+                error.message(),
+                if has_unquoted_dot(text) { QUOTE_HINT } else { "" }
+            )
         })?;
         let owners = file.members.values().filter(|member| member.weight > 0).count();
         ensure!(

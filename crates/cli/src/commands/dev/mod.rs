@@ -8,7 +8,7 @@ mod topology;
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
-use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
 use std::os::unix::fs::MetadataExt;
 use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
@@ -438,7 +438,8 @@ fn check_all_alive(running: &mut Vec<NodeProcess>) -> anyhow::Result<()> {
         if !node.is_alive() {
             let status = node.exit_status.as_deref().unwrap_or_default();
             let log = log_tail(&node.entry.dir);
-            let hint = if log.contains("in use") {
+            let hint = if node.config.redis_addr.into_iter().chain([node.config.http_addr]).any(is_port_taken)
+            {
                 "\nIf another program has an HTTP or Redis port, move the cluster with --http-port or --redis-port"
             } else {
                 ""
@@ -447,6 +448,10 @@ fn check_all_alive(running: &mut Vec<NodeProcess>) -> anyhow::Result<()> {
         }
     }
     Ok(())
+}
+
+fn is_port_taken(address: SocketAddr) -> bool {
+    TcpListener::bind(address).is_err_and(|error| error.kind() == std::io::ErrorKind::AddrInUse)
 }
 
 /// Sets R and W for the bucket types of a new two-zone cluster. Strict keys always use a majority.
