@@ -1,6 +1,7 @@
 #![doc = include_str!("../README.md")]
 #![forbid(unsafe_code)]
 
+mod claim;
 mod encryption;
 mod location;
 mod manifest;
@@ -10,10 +11,11 @@ mod retention;
 mod s3;
 mod writer;
 
+pub use claim::{ReadClaim, RestoreScope, UnfinishedRestore};
 pub use encryption::{Identities, IndexKey, Recipient};
 pub use location::Location;
 pub use manifest::{Cluster, Gaps, Manifest, Name, Settings};
 pub use pack::Pack;
 pub use reader::Reader;
-pub use retention::{ReadClaim, remove_expired};
+pub use retention::remove_expired;
 pub use writer::{Base, Lane, LaneOutput, Writer};

@@ -159,6 +159,11 @@ impl Manifest {
         self.started_at_ms > now_ms.saturating_add(CLOCK_TOLERANCE_MS)
     }
 
+    /// Returns the names of the data files that the backup needs, without their extensions.
+    pub(crate) fn stems(&self) -> impl Iterator<Item = String> {
+        self.packs.iter().cloned().chain([self.name.to_string()])
+    }
+
     /// Encodes the manifest as JSON, with its version and a checksum of all other fields.
     pub(crate) fn encode(&self) -> anyhow::Result<Vec<u8>> {
         let mut json = serde_json::to_value(self)?;

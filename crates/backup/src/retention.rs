@@ -8,88 +8,22 @@
 //!
 //! A restore claims all files of its backup in the same way. An additional, earlier listing of the claims also keeps that
 //! backup's manifest, so that the restore can be repeated.
+//!
+//! The listings of some services lack recent files, so absence from a listing never shows that a file is unused. A data file
+//! is deleted only if this run has removed a manifest that names it, or if it is older than any claim can be. The claim and
+//! the manifest of the backup that wrote it are also requested by name.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::Context;
-use gramme_config::time::unix_time;
 
+use crate::claim::{CLAIM_LIFETIME_MS, Claims};
 use crate::location::{Directory, Location, warn};
 use crate::manifest::{Manifest, Name};
 use crate::pack::stem;
 
-/// The age at which a claim is assumed to belong to a killed process, in milliseconds.
-const CLAIM_LIFETIME_MS: u64 = 7 * 86_400_000;
-
-/// Protects a backup from [`remove_expired`] until it is dropped.
-#[derive(Debug)]
-pub struct ReadClaim<'a> {
-    location: &'a Location,
-    /// The file to delete on drop.
-    file: Option<String>,
-}
-
-impl<'a> ReadClaim<'a> {
-    /// Claims a backup. If the location cannot be written, prints a warning and protects nothing.
-    ///
-    /// # Errors
-    /// Fails if the backup has just been removed.
-    pub fn new(location: &'a Location, manifest: &Manifest) -> anyhow::Result<Self> {
-        let file = Name::generate(unix_time().as_millis() as u64).json_file();
-        let mut stems = manifest.packs.clone();
-        stems.push(manifest.name.to_string());
-        let written = location.write_read_claim(&file, serde_json::to_vec(&stems)?);
-        if let Err(error) = &written {
-            warn(&format!("a backup with --keep could remove {} while it is read: {error:#}", manifest.name));
-        }
-        let claim = Self { location, file: written.is_ok().then_some(file) };
-        // If the manifest still exists, a run that removes it later will see the claim.
-        location.manifest(&manifest.name)?;
-        Ok(claim)
-    }
-
-    /// Leaves the claim in place until it expires like that of a killed process, so that a failed restore can be repeated.
-    pub fn persist(&mut self) {
-        self.file = None;
-    }
-}
-
-impl Drop for ReadClaim<'_> {
-    fn drop(&mut self) {
-        if let Some(file) = &self.file {
-            // If this fails, the claim expires.
-            let _ = self.location.delete(Directory::Pending, file);
-        }
-    }
-}
-
-/// The contents of all claims that have not expired.
-#[derive(Default)]
-struct Claims {
-    /// The names of the claimed packs and backups.
-    needed: BTreeSet<String>,
-    /// The names of the claims, with which the files of a running backup start.
-    running: BTreeSet<Name>,
-}
-
-impl Claims {
-    /// Reads the claims of a location, and deletes the expired ones.
-    fn read(location: &Location, storage_now_ms: u64) -> anyhow::Result<Self> {
-        let mut claims = Self::default();
-        for claim in location.list(Directory::Pending)? {
-            let Some(name) = Name::of_file(&claim.name) else { continue };
-            if claim.written_at_ms.saturating_add(CLAIM_LIFETIME_MS) < storage_now_ms {
-                location.delete(Directory::Pending, &claim.name)?;
-            } else if let Some(json) = location.read(Directory::Pending, &claim.name)? {
-                let path = location.describe(Directory::Pending, &claim.name);
-                claims.needed.extend(serde_json::from_slice::<Vec<String>>(&json).context(path)?);
-                claims.running.insert(name);
-            }
-        }
-        Ok(claims)
-    }
-}
+const CORRUPT_ADVICE: &str = "cannot determine which files are needed. If a manifest is corrupt, delete it";
 
 /// Removes the backups that are not needed to restore the state at any time in the last `keep`, and returns their names.
 ///
@@ -109,7 +43,7 @@ pub fn remove_expired(location: &Location, newest: &Manifest, keep: Duration) ->
     let now_ms = newest.finished_at_ms.min(storage_now_ms + 1_000);
     let cutoff_ms = now_ms.saturating_sub(u64::try_from(keep.as_millis()).unwrap_or(u64::MAX));
 
-    let mut manifests = Vec::new();
+    let mut manifests = vec![newest.clone()];
     read_new_manifests(location, &mut manifests)?;
     let is_old = |manifest: &Manifest| {
         manifest.finished_at_ms <= cutoff_ms && manifest.cluster.id == newest.cluster.id
@@ -121,7 +55,9 @@ pub fn remove_expired(location: &Location, newest: &Manifest, keep: Duration) ->
     };
     let claimed = Claims::read(location, storage_now_ms)?.needed;
     let mut expired = Vec::new();
-    for Manifest { name, .. } in manifests.iter().filter(is_expired) {
+    let mut released = BTreeSet::new();
+    for manifest in manifests.iter().filter(is_expired) {
+        let name = &manifest.name;
         if claimed.contains(&name.to_string()) {
             warn(&format!(
                 "keeping {name}, because a restore or export of it is running or was interrupted; see {location}/pending"
@@ -129,20 +65,31 @@ pub fn remove_expired(location: &Location, newest: &Manifest, keep: Duration) ->
         } else {
             location.delete(Directory::Manifests, &name.json_file())?;
             expired.push(name.clone());
+            released.extend(manifest.stems());
         }
     }
-    manifests.retain(|manifest| !expired.contains(&manifest.name));
 
-    let Claims { mut needed, running } = Claims::read(location, storage_now_ms)?;
+    let mut claims = Claims::read(location, storage_now_ms)?;
+    let writers: BTreeSet<Name> = files.iter().filter_map(|file| Name::of_file(&file.name)).collect();
+    for name in writers {
+        if !claims.running.contains(&name) && manifests.iter().all(|manifest| manifest.name != name) {
+            claims.add(location, name.clone(), &name.json_file())?;
+            manifests.extend(location.find_manifest(&name).context(CORRUPT_ADVICE)?);
+        }
+    }
     // A manifest that has just been removed may have gained a claim since they were listed.
     if !read_new_manifests(location, &mut manifests)? {
         return Ok(expired);
     }
-    for Manifest { name, packs, .. } in manifests {
-        needed.extend(packs.into_iter().chain([name.to_string()]));
-    }
+    let Claims { mut needed, running } = claims;
+    needed.extend(
+        manifests.iter().filter(|manifest| !expired.contains(&manifest.name)).flat_map(Manifest::stems),
+    );
     for file in files.iter().filter(|file| !needed.contains(stem(&file.name))) {
-        if Name::of_file(&file.name).is_some_and(|name| !running.contains(&name)) {
+        let is_abandoned = file.written_at_ms.saturating_add(CLAIM_LIFETIME_MS) < storage_now_ms;
+        if (is_abandoned || released.contains(stem(&file.name)))
+            && Name::of_file(&file.name).is_some_and(|name| !running.contains(&name))
+        {
             location.delete(Directory::Data, &file.name)?;
         }
     }
@@ -154,8 +101,7 @@ fn read_new_manifests(location: &Location, manifests: &mut Vec<Manifest>) -> any
     let known: BTreeSet<Name> = manifests.iter().map(|manifest| manifest.name.clone()).collect();
     let mut has_all = true;
     for name in location.names()?.iter().filter(|name| !known.contains(name)) {
-        let advice = "cannot determine which files are needed. If a manifest is corrupt, delete it";
-        let manifest = location.find_manifest(name).context(advice)?;
+        let manifest = location.find_manifest(name).context(CORRUPT_ADVICE)?;
         has_all &= manifest.is_some();
         manifests.extend(manifest);
     }

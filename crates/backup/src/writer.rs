@@ -39,9 +39,16 @@ pub enum Base {
     None,
 }
 
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Stage {
+    Copying,
+    /// The manifest may exist, even if writing it has failed.
+    Committing,
+}
+
 /// A backup that is being written. It has no effect on other backups until it is [committed](Self::commit).
 ///
-/// Dropping it releases its files, which the next [`remove_expired`](crate::remove_expired) deletes unless a backup needs them.
+/// Dropping it before the commit deletes the files that it has written.
 pub struct Writer<'a> {
     location: &'a Location,
     name: Name,
@@ -51,6 +58,7 @@ pub struct Writer<'a> {
     index_key: IndexKey,
     reusable: Vec<Pack>,
     next_pack: AtomicU32,
+    stage: Stage,
 }
 
 impl<'a> Writer<'a> {
@@ -85,13 +93,23 @@ impl<'a> Writer<'a> {
         let name = Name::generate(started_at_ms);
         let next_pack = AtomicU32::new(0);
         let reusable = Vec::new();
-        let mut writer =
-            Self { location, name, cluster, started_at_ms, recipients, index_key, reusable, next_pack };
+        let stage = Stage::Copying;
+        let mut writer = Self {
+            location,
+            name,
+            cluster,
+            started_at_ms,
+            recipients,
+            index_key,
+            reusable,
+            next_pack,
+            stage,
+        };
         let claimed = newest.as_ref().map_or(&[][..], |newest| &newest.packs);
         location.write(Directory::Pending, &writer.name.json_file(), serde_json::to_vec(claimed)?)?;
         // If the manifest still exists, whoever removes it later will see the claim on its packs.
         if let Some(newest) = newest
-            && location.names()?.contains(&newest.name)
+            && location.find_manifest(&newest.name)?.is_some()
         {
             writer.reusable = reusable_packs(location, &newest)?;
         }
@@ -133,7 +151,7 @@ impl<'a> Writer<'a> {
     /// # Panics
     /// Panics if the output of a lane is missing.
     pub fn commit(
-        self,
+        mut self,
         lanes: Vec<LaneOutput>,
         settings: &Settings,
         gaps: Gaps,
@@ -168,15 +186,29 @@ impl<'a> Writer<'a> {
                 "another backup considered this one abandoned, and may have deleted its files; run it again"
             );
         }
-        location.write(Directory::Manifests, &name.json_file(), manifest.encode()?)?;
+        self.stage = Stage::Committing;
+        self.location.write(Directory::Manifests, &self.name.json_file(), manifest.encode()?)?;
         Ok(manifest)
+    }
+
+    /// Deletes the claim, and the data files unless a manifest may name them.
+    fn release(&self) -> anyhow::Result<()> {
+        let Self { location, name, .. } = self;
+        if self.stage == Stage::Copying {
+            for file in location.list(Directory::Data)? {
+                if Name::of_file(&file.name).as_ref() == Some(name) {
+                    location.delete(Directory::Data, &file.name)?;
+                }
+            }
+        }
+        location.delete(Directory::Pending, &name.json_file())
     }
 }
 
 impl Drop for Writer<'_> {
     fn drop(&mut self) {
-        // If this fails, the claim expires like that of a killed process.
-        let _ = self.location.delete(Directory::Pending, &self.name.json_file());
+        // If this fails, the claim and the files expire like those of a killed process.
+        let _ = self.release();
     }
 }
 

@@ -335,6 +335,13 @@ fn files_of_killed_backup_are_deleted_after_its_claim_expires() {
     let claim = File::open(&fixture.files("pending", ".json")[0]).expect("a claim");
     claim.set_modified(SystemTime::now() - 8 * DAY).expect("changed");
     remove_expired(&fixture.location, &newest, DAY).expect("removed");
+    assert_eq!(fixture.files("data", ".rows").len(), 8, "recent files may belong to an unlisted backup");
+    for file in fixture.files("data", "") {
+        if !file.to_string_lossy().contains(&newest.name.to_string()) {
+            File::open(file).expect("a file").set_modified(SystemTime::now() - 8 * DAY).expect("changed");
+        }
+    }
+    remove_expired(&fixture.location, &newest, DAY).expect("removed");
     assert_eq!((fixture.files("data", ".rows").len(), foreign.exists()), (4, true));
     assert!(
         frozen
@@ -342,6 +349,33 @@ fn files_of_killed_backup_are_deleted_after_its_claim_expires() {
             .is_err_and(|error| error.to_string().contains("abandoned"))
     );
     assert_eq!(fixture.location.names().expect("listed"), [newest.name]);
+}
+
+#[test]
+fn retention_spares_files_of_manifests_that_appear_late() {
+    let mut fixture = Fixture::new(200);
+    let concurrent = fixture.back_up();
+    let data = fixture.data.clone();
+    fixture.write(0..200);
+    let newest = fixture.back_up();
+    let [manifests, hidden] = ["manifests", "hidden"].map(|name| fixture.directory.path().join(name));
+    fs::rename(&manifests, &hidden).expect("renamed");
+    assert_eq!(remove_expired(&fixture.location, &newest, 30 * DAY).expect("nothing to do"), []);
+    fs::rename(&hidden, &manifests).expect("renamed");
+    assert_eq!(fixture.read(&newest), fixture.data);
+    assert_eq!(fixture.read(&concurrent), data);
+}
+
+#[test]
+fn failed_backup_deletes_only_its_own_files() {
+    let mut fixture = Fixture::new(200);
+    let earlier = fixture.back_up();
+    let data = fixture.data.clone();
+    let files = fixture.files("data", "").len();
+    fixture.write(0..100);
+    fixture.copy(&fixture.begin("shop").expect("begun"));
+    assert_eq!((fixture.files("data", "").len(), fixture.files("pending", "").len()), (files, 0));
+    assert_eq!(fixture.read(&earlier), data);
 }
 
 #[test]

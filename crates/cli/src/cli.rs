@@ -20,7 +20,7 @@ pub(crate) use backup::*;
 pub(crate) use index::*;
 pub(crate) use keys::*;
 pub(crate) use names::{BucketKey, KeyName, TypeArg};
-pub(crate) use time::parse_duration;
+pub(crate) use time::{PastTime, parse_duration, parse_rfc3339};
 
 /// Gramme: a distributed, leaderless key-value store
 #[derive(Debug, Parser)]
@@ -154,8 +154,9 @@ pub(crate) enum Command {
     Backup(BackupArgs),
     /// Restore a backup, or some of its keys, into a running cluster of any size
     ///
-    /// Brings back deleted keys. By default, it changes no key that has a value, no properties and no users, and you can
-    /// repeat it. If the cluster has data, select keys or add --all. Needs the role admin.
+    /// Brings back deleted keys. By default, it changes no key that has a value and no users, and you can repeat it. An
+    /// empty cluster also receives the properties and indexes that it lacks. If the cluster has data, select keys or add
+    /// --all. Needs the role admin.
     Restore(RestoreArgs),
     /// Show the time of the last complete backup, or control the warning about its age
     ///

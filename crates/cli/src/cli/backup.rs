@@ -1,5 +1,6 @@
 //! The arguments of `gramme backup` and `gramme restore`.
 
+use std::collections::BTreeSet;
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
@@ -12,7 +13,7 @@ use gramme_object::{BucketType, Key, REDIS_DATABASES};
 
 use super::Endpoint;
 use super::names::type_parser;
-use super::time::{parse_duration, parse_past_time, parse_retention};
+use super::time::{PastTime, parse_duration, parse_past_time, parse_retention};
 
 #[derive(Debug, Args)]
 #[command(group(ArgGroup::new("inspect").conflicts_with_all(["create", "keep", "recipient", "full", "partial", "max_wait"])))]
@@ -65,7 +66,7 @@ pub(crate) struct BackupChoice {
     pub(crate) name: Option<Name>,
     /// Read the newest backup that had finished at this time, such as 2030-01-31T12:00:00Z, or this long ago, such as 2h
     #[arg(long, value_name = "TIME", value_parser = parse_past_time, conflicts_with = "name")]
-    pub(crate) at: Option<u64>,
+    pub(crate) at: Option<PastTime>,
     /// Read the backup even if it may lack acknowledged writes
     #[arg(long)]
     pub(crate) allow_incomplete: bool,
@@ -132,6 +133,14 @@ impl Selection {
     pub(crate) fn is_everything(&self) -> bool {
         let has_no_names = self.bucket().is_none() && self.prefix.is_none() && self.key.is_empty();
         has_no_names && self.bucket_type.is_none() && !self.no_keys
+    }
+
+    /// Returns bytes that are equal for equal selections, or `None` if all keys are selected.
+    pub(crate) fn encode(&self) -> Option<Vec<u8>> {
+        let keys: BTreeSet<&[u8]> = self.key.iter().map(|key| key.as_bytes()).collect();
+        let options =
+            serde_json::json!([self.bucket_type.map(BucketType::name), self.bucket(), self.prefix, keys]);
+        (!self.is_everything()).then(|| options.to_string().into_bytes())
     }
 
     /// Returns the buckets that the options name, or `None` if any bucket can be selected.

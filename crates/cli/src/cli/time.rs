@@ -2,7 +2,8 @@
 
 use std::time::{Duration, SystemTime};
 
-use gramme_config::time::ceil_secs;
+use gramme_config::time::{ceil_secs, unix_time};
+use gramme_object::limits::MAX_EXPIRY_MS;
 
 /// Parses a nonzero duration.
 pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
@@ -32,13 +33,33 @@ pub(crate) fn parse_timeout(text: &str) -> Result<u32, String> {
     millis.ok_or_else(|| "expected a duration from 1ms to 10m".to_owned())
 }
 
-/// Parses a time, or a duration before now, and returns Unix milliseconds.
-pub(crate) fn parse_past_time(text: &str) -> Result<u64, String> {
-    let ago = || SystemTime::now().checked_sub(humantime::parse_duration(text).ok()?);
-    let time = humantime::parse_rfc3339(text).ok().or_else(ago);
-    let since_epoch = time.and_then(|time| time.duration_since(SystemTime::UNIX_EPOCH).ok());
-    let expected = "expected a time in UTC such as 2030-01-31T12:00:00Z, or a duration such as 2h";
-    since_epoch.map(|since| since.as_millis() as u64).ok_or_else(|| expected.to_owned())
+/// Parses a time in the format of RFC 3339, and returns the duration since the Unix epoch.
+pub(crate) fn parse_rfc3339(text: &str) -> Option<Duration> {
+    let micros = chrono::DateTime::parse_from_rfc3339(text).ok()?.timestamp_micros();
+    u64::try_from(micros).ok().map(Duration::from_micros)
+}
+
+/// The value of `--at`, in Unix milliseconds.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum PastTime {
+    Absolute(u64),
+    /// A time that was given as a duration before now, and is later each time that the command runs.
+    Relative(u64),
+}
+
+impl PastTime {
+    pub(crate) const fn millis(self) -> u64 {
+        let (Self::Absolute(millis) | Self::Relative(millis)) = self;
+        millis
+    }
+}
+
+/// Parses a time, or a duration before now.
+pub(crate) fn parse_past_time(text: &str) -> Result<PastTime, String> {
+    let ago = || unix_time().checked_sub(humantime::parse_duration(text).ok()?);
+    let absolute = parse_rfc3339(text).map(|time| PastTime::Absolute(time.as_millis() as u64));
+    let time = absolute.or_else(|| Some(PastTime::Relative(ago()?.as_millis() as u64)));
+    time.ok_or_else(|| "expected a time such as 2030-01-31T12:00:00Z, or a duration such as 2h".to_owned())
 }
 
 /// Parses an expiry into the format of the `X-Gramme-Expires` header.
@@ -46,11 +67,13 @@ pub(crate) fn parse_expiry(text: &str) -> Result<String, String> {
     if let Ok(duration) = parse_duration(text) {
         return Ok(ceil_secs(duration).to_string());
     }
-    let is_instant = |text| {
-        let date = humantime::parse_rfc3339(text).ok().or_else(|| httpdate::parse_http_date(text).ok());
-        date.is_some_and(|date| date > SystemTime::UNIX_EPOCH)
-    };
-    match text == "never" || is_instant(text) {
+    // The header accepts no offset from UTC.
+    if let Some(time) =
+        parse_rfc3339(text).filter(|time| (1..=MAX_EXPIRY_MS.into()).contains(&time.as_millis()))
+    {
+        return Ok(humantime::format_rfc3339(SystemTime::UNIX_EPOCH + time).to_string());
+    }
+    match text == "never" || httpdate::parse_http_date(text).is_ok_and(|date| date > SystemTime::UNIX_EPOCH) {
         true => Ok(text.to_owned()),
         false => {
             Err("expected a duration such as 2h, a time such as 2030-01-31T12:00:00Z, or never".to_owned())
@@ -85,6 +108,7 @@ mod tests {
         }
         assert_eq!((parse_timeout("5s"), parse_timeout("11m").is_err()), (Ok(5_000), true));
         assert_eq!(parse_expiry("90s").as_deref(), Ok("90"));
+        assert_eq!(parse_expiry("2030-01-31T13:00:00+01:00").as_deref(), Ok("2030-01-31T12:00:00Z"));
         for unchanged in ["never", "2030-01-31T12:00:00Z", "Thu, 31 Jan 2030 12:00:00 GMT"] {
             assert_eq!(parse_expiry(unchanged).as_deref(), Ok(unchanged));
         }

@@ -8,13 +8,15 @@ use anyhow::{Context, ensure};
 use comfy_table::{Table, presets};
 use gramme_admin::plan::format_size;
 use gramme_admin::sanitize::{escape_json, sanitize};
-use gramme_backup::{Identities, Location, Manifest, Name, Reader};
+use gramme_backup::{
+    Identities, Location, Manifest, Name, ReadClaim, Reader, RestoreScope, UnfinishedRestore,
+};
 use gramme_config::exit::{NOT_FOUND, REJECTED, USAGE, code, exit_error};
 use gramme_config::time::unix_time;
 use serde::{Deserialize, Serialize};
 
 use super::progress_bar;
-use crate::cli::BackupChoice;
+use crate::cli::{BackupChoice, PastTime};
 use crate::commands::get::write_stdout;
 use crate::logging::print_stderr;
 
@@ -155,7 +157,8 @@ fn verify_one(
 /// Returns the backup to read, and prints its name. Using another backup instead is always the operator's decision.
 pub(super) fn choose(location: &Location, choice: &BackupChoice) -> anyhow::Result<Manifest> {
     // A backup that was still running may contain the mistake.
-    let has_finished = |manifest: &Manifest| choice.at.is_none_or(|at_ms| manifest.finished_at_ms <= at_ms);
+    let has_finished =
+        |manifest: &Manifest| choice.at.is_none_or(|at| manifest.finished_at_ms <= at.millis());
     let manifest = match &choice.name {
         Some(name) => location.manifest(name)?,
         None => find_newest(location, has_finished)?.ok_or_else(|| {
@@ -188,6 +191,49 @@ pub(super) fn choose(location: &Location, choice: &BackupChoice) -> anyhow::Resu
         print_stderr(&format!("gramme: this backup is incomplete: {gaps}"));
     }
     Ok(manifest)
+}
+
+/// Fails if an unfinished restore into the same cluster has read another backup than `chosen`, unless `--name` was given.
+///
+/// A scheduled backup may have saved the partly restored cluster since. Restoring that backup would add no key, and succeed.
+pub(super) fn check_unfinished(
+    location: &Location,
+    choice: &BackupChoice,
+    chosen: &Name,
+    scope: &RestoreScope,
+) -> anyhow::Result<()> {
+    if choice.name.is_some() {
+        return Ok(());
+    }
+    let other = scope.unfinished(location)?.into_iter().find(|restore| restore.backup != *chosen);
+    let Some(UnfinishedRestore { backup, path, .. }) = other else { return Ok(()) };
+    let message = format!(
+        "a restore of the backup {backup} into this cluster has not finished, so {chosen} may lack its keys; nothing was \
+         changed. Continue that restore with --name {backup}, or choose the other backup with --name {chosen}. To abandon \
+         the unfinished restore, delete {path}"
+    );
+    Err(exit_error(REJECTED, message))
+}
+
+/// Fails if [`check_unfinished`] cannot know of an earlier attempt, and `chosen` may be a backup of its partial result.
+pub(super) fn check_unrecorded(
+    location: &Location,
+    choice: &BackupChoice,
+    chosen: &Manifest,
+    scope: &RestoreScope,
+    claim: &ReadClaim<'_>,
+) -> anyhow::Result<()> {
+    let is_fixed = choice.name.is_some() || matches!(choice.at, Some(PastTime::Absolute(_)));
+    if is_fixed || claim.is_written() || chosen.cluster.id != scope.cluster_id || location.names()?.len() == 1
+    {
+        return Ok(());
+    }
+    let message = format!(
+        "the restore cannot be recorded in {location}, so it is unknown whether the backup {} was taken after an interrupted \
+         restore; nothing was changed. Run `gramme backup {location} --list`, and choose a backup with --name",
+        chosen.name
+    );
+    Err(exit_error(REJECTED, message))
 }
 
 /// Returns the newest backup that `is_candidate` accepts. Fails if a backup of unknown age could be that one.

@@ -313,7 +313,10 @@ pub(crate) fn import(args: &ImportArgs) -> anyhow::Result<()> {
                 exit_error(USAGE, format!("cannot read {}: {error}", args.file.display()))
             })?)),
         };
-    let target = Target::new(&args.endpoint, args.existing, args.allow_unreachable, false)?;
+    let mut target = Target::connect(&args.endpoint, args.existing, false)?;
+    if !args.allow_unreachable {
+        target.wait_for_delivery()?;
+    }
     let mut batch = Batch::default();
     let mut last: Option<(Key, Object)> = None;
     for (number, text) in input.lines().enumerate() {

@@ -1,11 +1,11 @@
-//! Compares the bucket properties of a backup with those of the cluster, and restores them on request.
+//! Compares the bucket properties of a backup with those of the cluster, and restores them.
 
 use anyhow::{Context, ensure};
-use gramme_admin::backup::SavedProperties;
+use gramme_admin::backup::{PropertiesBody, SavedProperties};
 use gramme_admin::sanitize::encode_segment;
 use gramme_api::{REDIS_DATABASES, STRICT_KEYS, Scope, StrictKeys};
 use gramme_object::REDIS_TYPE;
-use serde_json::Value;
+use serde_json::{Map, Value};
 
 use super::source::successful;
 use crate::cli::Selection;
@@ -21,12 +21,25 @@ pub(super) fn path(bucket_type: &str, bucket: Option<&[u8]>) -> String {
     format!("/types/{}{bucket}/props", encode_segment(bucket_type.as_bytes()))
 }
 
+/// The choice of the properties that a restore sets. Unless it only reports them, it also creates missing indexes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Policy {
+    /// The default for a cluster that has data.
+    Report,
+    /// The default for an empty cluster, which keeps the properties that its operator has set.
+    SetMissing,
+    /// The effect of `--properties`.
+    SetAll,
+}
+
 /// The saved properties that apply to the selected keys, and that the cluster lacks or has changed.
 #[derive(Default)]
 pub(super) struct Differences {
-    /// Those of the selected buckets and bucket types. Buckets come first, so that a Redis database never inherits
+    /// Those that the restore sets. Buckets come first, so that a Redis database never inherits
     /// `strict_keys` that it overrides.
     selected: Vec<SavedProperties>,
+    /// Those of the selected buckets and bucket types that the policy leaves as they are.
+    kept: Vec<SavedProperties>,
     /// Those of a bucket type of which only some buckets are selected. Setting them would affect other buckets.
     inherited: Vec<SavedProperties>,
 }
@@ -36,6 +49,7 @@ impl Differences {
         client: &HttpClient,
         saved: &[SavedProperties],
         selection: &Selection,
+        policy: Policy,
     ) -> anyhow::Result<Self> {
         let current: Vec<SavedProperties> = client.get_json(ALL_PATH)?;
         let mut found = Self::default();
@@ -53,17 +67,26 @@ impl Differences {
                 }),
                 None => selection.has_bucket(bucket_type, bucket.unwrap_or_default().as_bytes()),
             };
-            let list =
-                if bucket.is_none() && named.is_some() { &mut found.inherited } else { &mut found.selected };
-            let current =
-                current.iter().find(|current| current.path == saved.path).map(|current| &current.body.props);
-            let mut difference = saved.clone();
-            difference
-                .body
-                .props
-                .retain(|name, value| current.and_then(|current| current.get(name)) != Some(value));
-            if is_selected && !difference.body.props.is_empty() {
-                list.push(difference);
+            if !is_selected {
+                continue;
+            }
+            let is_inherited = bucket.is_none() && named.is_some();
+            let current = current.iter().find(|current| current.path == saved.path);
+            let current = |name: &str| current.and_then(|current| current.body.props.get(name));
+            let is_set = |name: &str| match policy {
+                Policy::Report => false,
+                Policy::SetMissing => current(name).is_none(),
+                Policy::SetAll => !is_inherited,
+            };
+            let mut different = saved.body.props.clone();
+            different.retain(|name, value| current(name) != Some(&*value));
+            let (set, unset): (Map<_, _>, Map<_, _>) =
+                different.into_iter().partition(|(name, _)| is_set(name));
+            let unset_list = if is_inherited { &mut found.inherited } else { &mut found.kept };
+            for (list, props) in [(&mut found.selected, set), (unset_list, unset)] {
+                if !props.is_empty() {
+                    list.push(SavedProperties { body: PropertiesBody { props }, path: saved.path.clone() });
+                }
             }
         }
         found.selected.sort_by_key(|difference| !difference.path.contains("/buckets/"));
@@ -71,21 +94,21 @@ impl Differences {
     }
 
     /// Returns `true` if the cluster will have other `strict_keys` than the backup after the restore.
-    pub(super) fn keeps_other_strict_keys(&self, is_restored: bool) -> bool {
-        self.inherited.iter().any(has_strict_keys)
-            || !is_restored && self.selected.iter().any(has_strict_keys)
+    pub(super) fn keeps_other_strict_keys(&self) -> bool {
+        self.inherited.iter().chain(&self.kept).any(has_strict_keys)
     }
 
     /// Prints the properties that were not set.
-    pub(super) fn report(&self, is_requested: bool, is_dry_run: bool) -> anyhow::Result<()> {
-        for difference in self.selected.iter().map(describe) {
-            if !is_requested {
-                print_stderr(&format!("gramme: not restored without --properties: {difference}"));
-            } else if is_dry_run {
+    pub(super) fn report(&self, policy: Policy, is_dry_run: bool) -> anyhow::Result<()> {
+        for difference in self.kept.iter().map(describe) {
+            print_stderr(&format!("gramme: not restored without --properties: {difference}"));
+        }
+        if is_dry_run {
+            for difference in self.selected.iter().map(describe) {
                 write_stdout(format!("dry run: set the properties of {difference}\n").as_bytes())?;
             }
         }
-        if is_requested && self.selected.is_empty() {
+        if policy == Policy::SetAll && self.selected.is_empty() {
             print_stderr(
                 "gramme: no selected properties differ; a named bucket of another type than `default` needs --type",
             );

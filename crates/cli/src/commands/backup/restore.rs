@@ -9,11 +9,12 @@ use std::time::Duration;
 use anyhow::ensure;
 use gramme_admin::backup::{Existing, Outcome, RejectedKey, RestoreResponse, SavedUsers};
 use gramme_admin::rows::Row;
+use gramme_admin::status::StatusResponse;
 use gramme_api::StrictKeys;
-use gramme_backup::{Location, Manifest, Pack, ReadClaim, Reader};
+use gramme_backup::{Location, Manifest, Pack, ReadClaim, Reader, RestoreScope};
 use gramme_config::exit::{NOT_FOUND, REJECTED, exit_error};
 
-use super::properties::{self, Differences};
+use super::properties::{self, Differences, Policy};
 use super::source::{successful, wait_for_handoff, with_retries};
 use super::{history, in_parallel, indexes, progress_bar, users};
 use crate::cli::{Endpoint, RestoreArgs, Selection};
@@ -133,13 +134,8 @@ impl fmt::Display for Totals {
 }
 
 impl Target {
-    /// Connects to the cluster. Unless `allow_unreachable` is set, waits until the owners have all acknowledged writes.
-    pub(super) fn new(
-        endpoint: &Endpoint,
-        existing: Existing,
-        allow_unreachable: bool,
-        is_dry_run: bool,
-    ) -> anyhow::Result<Self> {
+    /// Connects to the cluster, and checks that it accepts a restore from this user.
+    pub(super) fn connect(endpoint: &Endpoint, existing: Existing, is_dry_run: bool) -> anyhow::Result<Self> {
         let client = HttpClient::new(endpoint, BATCH_TIMEOUT)?;
         let timeout = BATCH_TIMEOUT.as_millis() / 2;
         let mut path = format!("/admin/backup/objects?timeout={timeout}&existing={}", existing.name());
@@ -147,22 +143,26 @@ impl Target {
         successful(with_retries(&client, START_PATIENCE, &request(format!("{path}{DRY_RUN}"), Vec::new()))?)?;
         if is_dry_run {
             path += DRY_RUN;
-        } else if !allow_unreachable {
-            let (start, _) =
-                wait_for_handoff(&client, false, START_PATIENCE, PATIENCE, "; see --allow-unreachable")?;
-            let nodes = if start.unreachable.is_empty() { &start.undelivered } else { &start.unreachable };
-            if !nodes.is_empty() {
-                let nodes = names::fetch(&client)?.replace_ids(&nodes.join(", "));
-                let message = format!(
-                    "{nodes} may have writes that the other nodes lack; nothing was written. Wait until `gramme status` \
-                     is healthy, or add --allow-unreachable, which may replace those writes"
-                );
-                return Err(exit_error(REJECTED, message));
-            }
-            path += &format!("&delivered_at={:x}", start.started_at_ms);
         }
         let strict_keys = fetch_strict_keys(&client)?;
         Ok(Self { client, path, strict_keys })
+    }
+
+    /// Waits until the owners have all acknowledged writes, so that later batches cannot replace one. Not for a dry run.
+    pub(super) fn wait_for_delivery(&mut self) -> anyhow::Result<()> {
+        let (start, _) =
+            wait_for_handoff(&self.client, false, START_PATIENCE, PATIENCE, "; see --allow-unreachable")?;
+        let nodes = if start.unreachable.is_empty() { &start.undelivered } else { &start.unreachable };
+        if !nodes.is_empty() {
+            let nodes = names::fetch(&self.client)?.replace_ids(&nodes.join(", "));
+            let message = format!(
+                "{nodes} may have writes that the other nodes lack; nothing was written. Wait until `gramme status` \
+                 is healthy, or add --allow-unreachable, which may replace those writes"
+            );
+            return Err(exit_error(REJECTED, message));
+        }
+        self.path += &format!("&delivered_at={:x}", start.started_at_ms);
+        Ok(())
     }
 
     pub(super) fn add(&self, batch: &mut Batch, row: &Row) -> anyhow::Result<()> {
@@ -209,7 +209,6 @@ pub(crate) fn run(args: &RestoreArgs) -> anyhow::Result<()> {
     let location = Location::open(&args.location)?;
     let identities = history::identities(args.backup.identity.as_deref())?;
     let manifest = &history::choose(&location, &args.backup)?;
-    let mut claim = ReadClaim::new(&location, manifest)?;
     let reader = Reader::open(&location, manifest.clone(), &identities)?;
     let settings = reader.settings()?;
     let lacks = |what: &str| {
@@ -221,19 +220,30 @@ pub(crate) fn run(args: &RestoreArgs) -> anyhow::Result<()> {
     if manifest.keys == 0 && !selection.no_keys {
         return lacks("no keys");
     }
-    let mut target = Target::new(
-        &args.endpoint,
-        args.existing,
-        args.allow_unreachable || selection.no_keys,
-        args.dry_run,
-    )?;
-    let differences = Differences::find(&target.client, &settings.properties, selection)?;
-    check_cluster(args, &target.client, manifest, &differences)?;
+    let mut target = Target::connect(&args.endpoint, args.existing, args.dry_run)?;
+    let scope =
+        RestoreScope { cluster_id: target.client.status()?.cluster_id, selection: selection.encode() };
+    let mut claim = claim_backup(args, &location, manifest, &scope)?;
+    let writes_keys = !args.dry_run && !selection.no_keys;
+    if writes_keys && !args.allow_unreachable {
+        target.wait_for_delivery()?;
+    }
+    let status = target.client.status()?;
+    let policy = match args.properties {
+        true => Policy::SetAll,
+        false if is_empty(&status) && !selection.no_keys => Policy::SetMissing,
+        false => Policy::Report,
+    };
+    let differences = Differences::find(&target.client, &settings.properties, selection, policy)?;
+    check_cluster(args, &status, manifest, &differences)?;
     if args.users && !args.dry_run {
         users::check_access(&target.client, &settings.users)?;
     }
     let missing_indexes = indexes::find_missing(&target.client, &settings.indexes, selection)?;
-    let sets_properties = args.properties && !args.dry_run;
+    if writes_keys {
+        claim.persist();
+    }
+    let sets_properties = policy != Policy::Report && !args.dry_run;
     let lacks_properties = sets_properties && !differences.restore(&target.client)?;
     target.strict_keys = fetch_strict_keys(&target.client)?;
     // Indexes come before the keys, so that the nodes index each key as they store it, and need no second scan.
@@ -241,7 +251,6 @@ pub(crate) fn run(args: &RestoreArgs) -> anyhow::Result<()> {
     let totals =
         if selection.no_keys { Ok(Totals::default()) } else { restore_keys(&reader, &target, selection) };
     if !args.dry_run && !totals.as_ref().is_ok_and(|totals| totals.check().is_ok()) {
-        claim.persist();
         print_stderr(&format!(
             "gramme: to repeat this restore, choose the same backup with --name {}",
             manifest.name
@@ -256,11 +265,19 @@ pub(crate) fn run(args: &RestoreArgs) -> anyhow::Result<()> {
             manifest.name
         ));
     }
-    differences.report(args.properties, args.dry_run)?;
-    indexes::report(&missing_indexes, args.properties, args.dry_run)?;
+    differences.report(policy, args.dry_run)?;
+    indexes::report(&missing_indexes, policy != Policy::Report, args.dry_run)?;
     // Users come last, so that applications cannot connect to a new cluster before it has their data.
     restore_users(args, &target.client, &settings.users)?;
     totals.check()?;
+    if writes_keys
+        && claim.is_written()
+        && let Err(error) = scope.finish(&location)
+    {
+        print_stderr(&format!(
+            "gramme: the keys were restored, but the restore is still recorded as unfinished: {error:#}"
+        ));
+    }
     ensure!(
         !lacks_properties && !lacks_indexes,
         "some bucket properties or indexes were not restored; correct the errors above, and restore them with --no-keys \
@@ -276,6 +293,29 @@ pub(crate) fn run(args: &RestoreArgs) -> anyhow::Result<()> {
     if args.dry_run { Ok(()) } else { totals.check_visible() }
 }
 
+/// Protects the chosen backup from retention. Fails if it may not be the backup with which an interrupted restore began.
+fn claim_backup<'a>(
+    args: &RestoreArgs,
+    location: &'a Location,
+    manifest: &Manifest,
+    scope: &RestoreScope,
+) -> anyhow::Result<ReadClaim<'a>> {
+    if !args.selection.no_keys {
+        history::check_unfinished(location, &args.backup, &manifest.name, scope)?;
+    }
+    if args.dry_run || args.selection.no_keys {
+        return ReadClaim::new(location, manifest);
+    }
+    let claim = ReadClaim::for_restore(location, manifest, scope)?;
+    history::check_unrecorded(location, &args.backup, manifest, scope, &claim)?;
+    Ok(claim)
+}
+
+/// Returns `true` if every member has reported that it stores no key.
+fn is_empty(status: &StatusResponse) -> bool {
+    status.nodes.iter().all(|node| node.keys == Some(0))
+}
+
 fn restore_users(args: &RestoreArgs, client: &HttpClient, saved: &SavedUsers) -> anyhow::Result<()> {
     match (args.users, args.dry_run) {
         (true, true) => users::list(saved)?,
@@ -289,11 +329,10 @@ fn restore_users(args: &RestoreArgs, client: &HttpClient, saved: &SavedUsers) ->
 /// Fails if the cluster cannot take the backup, or if the restore needs an option that confirms the operator's intent.
 fn check_cluster(
     args: &RestoreArgs,
-    client: &HttpClient,
+    status: &StatusResponse,
     manifest: &Manifest,
     differences: &Differences,
 ) -> anyhow::Result<()> {
-    let status = client.status()?;
     let selection = &args.selection;
     let needed = manifest.cluster_version;
     let current = status.cluster_version;
@@ -305,10 +344,10 @@ fn check_cluster(
     let is_implicit = selection.is_everything() && !selection.all;
     let message = if args.dry_run || selection.no_keys {
         return Ok(());
-    } else if is_implicit && status.nodes.iter().any(|node| node.keys != Some(0)) {
+    } else if is_implicit && !is_empty(status) {
         "the cluster has data, and a full restore brings back every key that was deleted since the backup, such as ended \
          sessions. Nothing was restored. Select keys with --db, --type, --bucket, --prefix or --key, or add --all"
-    } else if selection.bucket_type.is_none() && differences.keeps_other_strict_keys(args.properties) {
+    } else if selection.bucket_type.is_none() && differences.keeps_other_strict_keys() {
         "the backup has other strict_keys than the cluster, so Redis clients might not see its strict keys. Nothing was \
          restored. Restore the patterns first with `--type redis --no-keys --properties`, or select keys with --type"
     } else {

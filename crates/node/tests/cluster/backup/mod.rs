@@ -266,6 +266,67 @@ fn restore_changes_only_selected_keys() -> anyhow::Result<()> {
 }
 
 #[test]
+fn killed_restore_does_not_continue_with_later_backup() -> anyhow::Result<()> {
+    supervise!();
+    let cluster = TestCluster::start(1)?;
+    let saved = text(&cluster.state.path().join("saved"));
+    let mut redis = RawClient::connect(cluster.redis(0))?;
+    redis.query(&Vec::from_iter((0..100).map(|key| format!("SET {key} v"))).join("\n"))?;
+    let printed = cluster.run(&["backup", "--create", &saved])?;
+    let (name, _) = printed.split_once(':').context("no name")?;
+    redis.expect("FLUSHDB", "+OK|")?;
+
+    // The restore blocks when it opens a FIFO in place of one pack.
+    let pack = format!("{saved}/data/{name}-0.rows");
+    let moved = format!("{saved}.rows");
+    std::fs::rename(&pack, &moved)?;
+    xtask::run::output("mkfifo", &[&pack])?;
+    let restore = ["restore", &saved, "--db", "0", "--name", name];
+    let killed = xtask::run::ChildGuard(cluster.command().args(&restore[..4]).spawn()?);
+    wait_for("some keys are restored", || redis.query("DBSIZE").is_ok_and(|size| size != ":0|"))?;
+    drop(killed);
+    std::fs::rename(&moved, &pack)?;
+    cluster.run(&["backup", &saved])?;
+
+    let advice = format!("Continue that restore with --name {name}");
+    expect(&cluster, &restore[..4], 4, &advice)?;
+    // Restoring a part of the selection does not finish the restore.
+    cluster.run(&[&restore[..], &["--key", "1"]].concat())?;
+    expect(&cluster, &["restore", &saved, "--all"], 4, &advice)?;
+    cluster.run(&restore)?;
+    redis.expect("DBSIZE", ":100|")?;
+    ensure!(std::fs::read_dir(format!("{saved}/pending"))?.count() == 0, "a claim remains");
+
+    // Without a record, only the operator knows whether an earlier attempt was interrupted.
+    std::fs::remove_dir(format!("{saved}/pending"))?;
+    std::os::unix::fs::symlink("missing/pending", format!("{saved}/pending"))?;
+    expect(&cluster, &restore[..4], 4, "cannot be recorded")?;
+    expect(&cluster, &restore, 0, "100 unchanged").map(drop)
+}
+
+#[test]
+fn empty_cluster_receives_missing_properties_and_indexes() -> anyhow::Result<()> {
+    supervise!();
+    let source = TestCluster::start(1)?;
+    let saved = text(&source.state.path().join("saved"));
+    source.run(&["props", "b", "ttl=1d", "max_siblings=7"])?;
+    source.run(&["index", "create", "b", "by-a", "--field", "a"])?;
+    source.run(&["put", "b/k", r#"{"a":"x"}"#])?;
+    source.run(&["backup", "--create", &saved])?;
+    let cluster = TestCluster::start(1)?;
+    cluster.run(&["props", "b", "max_siblings=9"])?;
+    expect(
+        &cluster,
+        &["restore", &saved],
+        0,
+        "without --properties: /types/default/buckets/b: max_siblings=7\n",
+    )?;
+    let properties = cluster.http(0).get("/buckets/b/props")?.json()?;
+    ensure!(properties["props"]["ttl"] == 86_400 && properties["props"]["max_siblings"] == 9, "{properties}");
+    expect(&cluster, &["index", "list"], 0, "by-a").map(drop)
+}
+
+#[test]
 fn mistyped_arguments_neither_take_nor_remove_backup() -> anyhow::Result<()> {
     supervise!();
     let cluster = TestCluster::start(1)?;

@@ -143,9 +143,10 @@ fn backups_survive_faults_of_service() -> anyhow::Result<()> {
     expect(&fail_first("list-type", vec![Fault::Reject(503, "SlowDown"); 12])?, "backup", "SlowDown")?;
     expect(&fail_first(".rows ", vec![Fault::Truncate, Fault::Stall])?, "restore --all", "1 unchanged")?;
     let full = fail_always(|head| head.starts_with("put"), 507, "StorageFull")?;
-    expect(&full, "restore --all", "could remove")?;
+    let fixed = "restore --all --at 2999-01-01T00:00:00Z";
+    expect(&full, fixed, "could remove")?;
     let read_only = fail_always(|head| !head.starts_with("get"), 403, "AccessDenied")?;
-    expect(&read_only, "restore --all", "could remove")
+    expect(&read_only, fixed, "could remove")
 }
 
 #[test]
