@@ -15,7 +15,7 @@ use gramme_config::exit::{NOT_FOUND, USAGE, exit_error};
 use gramme_config::files::create_private_dir;
 use object_store::local::LocalFileSystem;
 use object_store::path::Path as ObjectPath;
-use object_store::{Error as StoreError, ObjectStore, ObjectStoreExt};
+use object_store::{Error as StoreError, ObjectStore, ObjectStoreExt, PutPayload};
 use serde::{Deserialize, Serialize};
 use tokio::runtime::Runtime;
 
@@ -139,7 +139,10 @@ impl Location {
     /// Returns the contents of a file, or `None` if it does not exist.
     pub(crate) fn read(&self, directory: Directory, name: &str) -> anyhow::Result<Option<Bytes>> {
         let path = self.path(directory, name);
-        match self.runtime.block_on(async { self.store().get(&path).await?.bytes().await }) {
+        match self
+            .runtime
+            .block_on(s3::with_renewal(|| async { self.store().get(&path).await?.bytes().await }))
+        {
             Err(StoreError::NotFound { .. }) => Ok(None),
             read => read.map(Some).map_err(|error| self.error("read", directory, name, &error)),
         }
@@ -165,16 +168,18 @@ impl Location {
 
     async fn put(&self, directory: Directory, name: &str, contents: Vec<u8>) -> anyhow::Result<()> {
         let path = self.path(directory, name);
+        let contents = PutPayload::from(contents);
         let written = match &self.storage {
-            Storage::Local(store) => store.put(&path, contents.into()).await,
-            Storage::S3(bucket) => bucket.put(&path, contents.into()).await,
+            Storage::Local(store) => store.put(&path, contents).await,
+            Storage::S3(bucket) => s3::with_renewal(|| bucket.put(&path, contents.clone())).await,
         };
         written.map(drop).map_err(|error| self.error("write", directory, name, &error))
     }
 
     /// Deletes a file if it exists.
     pub(crate) fn delete(&self, directory: Directory, name: &str) -> anyhow::Result<()> {
-        match self.runtime.block_on(self.store().delete(&self.path(directory, name))) {
+        let path = self.path(directory, name);
+        match self.runtime.block_on(s3::with_renewal(|| self.store().delete(&path))) {
             Ok(()) | Err(StoreError::NotFound { .. }) => Ok(()),
             Err(error) => Err(self.error("delete", directory, name, &error)),
         }
@@ -183,7 +188,8 @@ impl Location {
     /// Returns the files of a directory, without those of its subdirectories.
     pub(crate) fn list(&self, directory: Directory) -> anyhow::Result<Vec<ListedFile>> {
         let path = self.prefix.clone().join(directory.name());
-        let listed = self.runtime.block_on(self.store().list_with_delimiter(Some(&path)));
+        let listed =
+            self.runtime.block_on(s3::with_renewal(|| self.store().list_with_delimiter(Some(&path))));
         let files = listed.map_err(|error| self.error("list", directory, "", &error))?.objects.into_iter();
         let files = files.filter_map(|file| {
             let written_at_ms = u64::try_from(file.last_modified.timestamp_millis()).unwrap_or(0);

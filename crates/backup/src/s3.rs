@@ -34,8 +34,9 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(20);
 /// The maximum size of a response. The largest files are packs that end with a row of the maximum size.
 const MAX_RESPONSE_BYTES: u64 = 256 << 20;
 
-/// How long a request is retried once the service has responded to any request.
-const RETRY_TIMEOUT: Duration = Duration::from_secs(600);
+/// How long `object_store` retries a request once the service has responded to any request. It signs the request only once,
+/// with credentials that may expire after five minutes.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(290);
 /// The minimum time between two warnings about retries.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 /// The codes of the temporary errors that S3 reports with the status 400 or 409.
@@ -97,6 +98,18 @@ impl ServiceState {
     }
 }
 
+/// Runs `request`, and runs it once more with current credentials if it has failed after all its retries.
+pub(crate) async fn with_renewal<T, F>(request: impl Fn() -> F) -> object_store::Result<T>
+where
+    F: Future<Output = object_store::Result<T>>,
+{
+    let started_at = Instant::now();
+    match request().await {
+        Err(_) if started_at.elapsed() >= RETRY_TIMEOUT => request().await,
+        result => result,
+    }
+}
+
 /// Connects to a bucket, and checks that `prefix` can be listed.
 ///
 /// A wrong setting is reported within seconds. Later requests outlast an outage, which would otherwise discard hours of work.
@@ -121,7 +134,7 @@ pub(crate) async fn connect(bucket: &str, prefix: &Path) -> anyhow::Result<Bucke
     let builder = builder.with_retry(retry);
     let store = builder.clone().build().map_err(invalid)?;
     if listed.is_err() && service.has_sent_temporary_error.load(Ordering::Relaxed) {
-        listed = store.list_with_delimiter(Some(prefix)).await;
+        listed = with_renewal(|| store.list_with_delimiter(Some(prefix))).await;
     }
     listed.map_err(|error| anyhow::anyhow!("cannot list s3://{bucket}/{prefix}: {error}{ADVICE}"))?;
     let store_with_checksums = builder.with_checksum_algorithm(Checksum::SHA256).build().map_err(invalid)?;
