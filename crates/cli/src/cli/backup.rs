@@ -152,6 +152,15 @@ impl Selection {
         }
     }
 
+    /// Returns the buckets that the options name without a type.
+    pub(crate) fn untyped_buckets(&self) -> Vec<&[u8]> {
+        if self.bucket_type.is_some() || self.db.is_some() {
+            return Vec::new();
+        }
+        let of_keys = self.key.iter().filter_map(|argument| self.split_key(argument).0);
+        self.bucket().into_iter().chain(of_keys).collect()
+    }
+
     /// Returns `true` if the options select keys of this bucket.
     pub(crate) fn has_bucket(&self, stored_type: &str, bucket: &[u8]) -> bool {
         match self.named_buckets() {

@@ -12,7 +12,7 @@ use serde_json::{Map, Value, json};
 
 use crate::cli::{BucketsArgs, PropsArgs, parse_duration};
 use crate::commands::get::write_stdout;
-use crate::commands::key_path::check_bucket_type;
+use crate::commands::key_path::check_changed_bucket;
 use crate::http_client::{HttpClient, HttpRequest};
 
 /// The timeout for changing bucket properties, which every node must store.
@@ -78,7 +78,7 @@ pub(crate) fn props(args: &PropsArgs) -> anyhow::Result<()> {
     let client =
         HttpClient::new(&args.endpoint, if may_list { STRICT_KEYS_TIMEOUT } else { SET_PROPS_TIMEOUT })?;
     if let Some(bucket) = bucket.first() {
-        check_bucket_type(&client, args.type_arg, bucket)?;
+        check_changed_bucket(&client, args.type_arg, bucket)?;
     }
     if args.reset {
         request_json(

@@ -6,7 +6,7 @@ use gramme_admin::explain::{ExplainResponse, render};
 
 use crate::cli::ExplainArgs;
 use crate::commands::get::write_stdout;
-use crate::commands::key_path::{check_other_types, explain_path};
+use crate::commands::key_path::{check_read_name, explain_path};
 use crate::http_client::{HttpClient, parse_json};
 use crate::names;
 
@@ -14,10 +14,7 @@ pub(crate) fn run(args: &ExplainArgs) -> anyhow::Result<()> {
     let client = HttpClient::new(&args.endpoint, Duration::from_secs(1))?;
     let body = client.admin("GET", &explain_path(&args.name))?;
     let explained: ExplainResponse = parse_json(&body)?;
-    // The check reads the key, which would repair any versions.
-    if explained.preference_list.iter().flat_map(|replica| &replica.versions).all(Vec::is_empty) {
-        check_other_types(&client, &args.name)?;
-    }
+    check_read_name(&client, &args.name)?;
     if args.json {
         return write_stdout(&body);
     }

@@ -13,7 +13,7 @@ use serde::Serialize;
 use serde_json::json;
 
 use crate::cli::{GetArgs, KeyArgs, Output};
-use crate::commands::key_path::{check_other_types, key_request};
+use crate::commands::key_path::{check_read_name, key_request};
 use crate::http_client::{HttpClient, HttpRequest, HttpResponse};
 
 /// The time for which a node holds one request of `--watch`. A node that hangs is noticed only after this time and
@@ -144,7 +144,7 @@ fn split<'a>(mut body: &'a [u8], delimiter: &[u8]) -> Vec<&'a [u8]> {
 fn parse_part(part: &[u8]) -> Option<Version> {
     let part = part.strip_prefix(b"\r\n")?;
     let end = part.windows(4).position(|window| window == b"\r\n\r\n")?;
-    let headers = std::str::from_utf8(&part[..end]).ok()?;
+    let headers = String::from_utf8_lossy(&part[..end]);
     let body = &part[end + 4..];
     let header = |wanted: &str| {
         let mut lines = headers.split("\r\n").filter_map(|line| line.split_once(": "));
@@ -166,6 +166,7 @@ pub(crate) fn run(args: &GetArgs) -> anyhow::Result<()> {
     }
     let client = HttpClient::new(&args.key.endpoint, Duration::from_millis(args.key.timeout.into()))?;
     let read = read(&client, &args.key, args.r.map(|r| r.to_string()), &args.session)?;
+    check_read_name(&client, &args.key.name)?;
     match args.output {
         Output::Table if !read.versions.is_empty() => {
             write_stdout(format!("{}\n", read.table().trim_fmt()).as_bytes())?;
@@ -174,7 +175,6 @@ pub(crate) fn run(args: &GetArgs) -> anyhow::Result<()> {
         Output::Raw | Output::Table => {}
     }
     if read.is_absent() {
-        check_other_types(&client, &args.key.name)?;
         let message = if read.versions.is_empty() { "not found" } else { "the key was deleted" };
         return Err(exit_error(NOT_FOUND, format!("{}: {message}", args.key.name.path)));
     }
@@ -225,8 +225,8 @@ fn watch(args: &GetArgs) -> anyhow::Result<()> {
             Err(error) => return Err(error),
         };
         let read = parse_versions(&response)?;
-        if !has_started && read.is_absent() {
-            check_other_types(&client, &args.key.name)?;
+        if !has_started {
+            check_read_name(&client, &args.key.name)?;
         }
         let new_tag = response.header("etag").filter(|_| !read.is_absent()).map(str::to_owned);
         if !has_started || new_tag != tag {

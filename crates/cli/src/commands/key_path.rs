@@ -1,7 +1,7 @@
 //! Builds request paths from `BUCKET/KEY` arguments, and detects a forgotten `--type`.
 //!
-//! A change needs evidence for the implied type, or a complete search of the others. Otherwise the command asks for `--type`,
-//! with which it needs no search.
+//! Every command refuses a bucket without a type if it has keys in another type than the implied one. If that search fails, a
+//! change needs evidence that the implied type is in use. With `--type`, a command needs no search.
 
 use std::time::Duration;
 
@@ -14,7 +14,6 @@ use gramme_object::{BucketType, REDIS_DATABASES};
 use crate::cli::{BucketKey, KeyArgs, KeyName, TypeArg};
 use crate::commands::keys::Listing;
 use crate::http_client::{HttpClient, HttpRequest, HttpResponse, parse_json};
-use crate::logging::print_stderr;
 
 /// The timeout for looking up a key, or any key of a bucket, in milliseconds.
 const SEARCH_TIMEOUT_MS: u32 = 2_000;
@@ -111,11 +110,6 @@ fn find_other_type(
     })
 }
 
-/// Returns `true` if a search in the implied type has succeeded. Fails if no node is reachable, so that a type would not help.
-fn is_found(client: &HttpClient, search: anyhow::Result<bool>) -> anyhow::Result<bool> {
-    search.or_else(|error| if client.has_response() { Ok(false) } else { Err(error) })
-}
-
 fn unknown_type_error(name: &str, cause: anyhow::Error) -> anyhow::Error {
     cause.context(format!(
         "cannot determine the type of {name}; nothing was changed. Add --type default, or its type if it has another. \
@@ -123,104 +117,114 @@ fn unknown_type_error(name: &str, cause: anyhow::Error) -> anyhow::Error {
     ))
 }
 
-fn forgotten_type_error(name: &str, other: BucketType, implied: BucketType) -> anyhow::Error {
+/// Returns the error for a `bucket` that was given without a type, and exists in the type `other`.
+pub(crate) fn forgotten_type_error(bucket: &[u8], other: &str) -> anyhow::Error {
+    let implied = BucketType::implied_by(bucket);
     let message = format!(
-        "{name} was found in the bucket type `{other}`, but not in `{implied}`; nothing was changed. Add --type {other} or \
-         --type {implied}"
+        "the bucket '{}' exists in the bucket type `{other}`, but its name alone means the type `{implied}`; nothing was \
+         changed. Add --type {other} or --type {implied}",
+        String::from_utf8_lossy(bucket)
     );
     exit_error(USAGE, message)
 }
 
-/// Fails if `name` was given without a type, and has a value only in another type.
-pub(crate) fn check_other_types(client: &HttpClient, name: &KeyName) -> anyhow::Result<()> {
-    if !is_certain(client, name)?
-        && let Ok(Some(other)) = find_key(client, name)
-    {
-        return Err(forgotten_type_error(&name.to_string(), other, name.bucket_type()));
-    }
-    Ok(())
+/// The result of a search that has found no key of a bucket in another type.
+enum Search {
+    Complete,
+    Failed(anyhow::Error),
 }
 
-/// Checks the name of a key to put like [`check_other_types`]. Also fails if its bucket may be in use only in another type.
+/// Fails if `bucket` has keys in another type. If a listing fails, which is likelier than for a get, looks for `key` instead.
+fn search_other_types(client: &HttpClient, bucket: &str, key: Option<&BucketKey>) -> anyhow::Result<Search> {
+    let is_in_use = |other| {
+        has_keys(client, other, bucket).or_else(|error| match key {
+            Some(key) if has_value(client, other, key)? => Ok(true),
+            _ => Err(error),
+        })
+    };
+    match find_other_type(bucket, is_in_use) {
+        Ok(Some(other)) => Err(forgotten_type_error(bucket.as_bytes(), other.name())),
+        Ok(None) => Ok(Search::Complete),
+        // A type would not help if no node is reachable.
+        Err(error) if !client.has_response() => Err(error),
+        Err(error) => Ok(Search::Failed(error)),
+    }
+}
+
+fn has_type(name: &KeyName) -> bool {
+    name.type_arg.given.is_some() || name.hidden
+}
+
+/// Checks the name of a key that a command reads, or changes only if it exists.
+pub(crate) fn check_read_name(client: &HttpClient, name: &KeyName) -> anyhow::Result<()> {
+    if has_type(name) {
+        return Ok(());
+    }
+    search_other_types(client, &name.path.bucket, Some(&name.path)).map(drop)
+}
+
+/// Checks the name of a bucket that a command reads.
+pub(crate) fn check_read_bucket(client: &HttpClient, type_arg: TypeArg, bucket: &str) -> anyhow::Result<()> {
+    if type_arg.given.is_some() { Ok(()) } else { search_other_types(client, bucket, None).map(drop) }
+}
+
+/// Checks the name of a key to put.
 pub(crate) fn check_written_name(client: &HttpClient, name: &KeyName) -> anyhow::Result<()> {
-    if is_certain(client, name)? {
-        return Ok(());
-    }
-    if let Ok(Some(other)) = find_key(client, name) {
-        return Err(forgotten_type_error(&name.to_string(), other, name.bucket_type()));
-    }
-    // The number of a database leaves no doubt, and neither does a bucket that is in use.
-    let bucket = &name.path.bucket;
-    if name.bucket_type() != BucketType::Default
-        || has_keys(client, BucketType::Default, bucket).unwrap_or(false)
-    {
-        return Ok(());
-    }
-    check_bucket_without_keys(client, bucket)
+    if has_type(name) { Ok(()) } else { check_change(client, &name.path.bucket, Some(&name.path)) }
 }
 
-/// Checks the name of a key to delete like [`check_other_types`]. Also fails if all of it names a key of Redis database 0.
+/// Checks the name of a bucket whose properties or indexes a command may change.
+pub(crate) fn check_changed_bucket(
+    client: &HttpClient,
+    type_arg: TypeArg,
+    bucket: &str,
+) -> anyhow::Result<()> {
+    if type_arg.given.is_some() { Ok(()) } else { check_change(client, bucket, None) }
+}
+
+/// Checks the name of a key to delete. Also fails if all of it names a key of Redis database 0.
 ///
 /// For each new key of a put, that lookup would add a denial to the audit log if the user may not read the database.
 pub(crate) fn check_deleted_name(client: &HttpClient, name: &KeyName) -> anyhow::Result<()> {
-    if is_certain(client, name)? {
+    if has_type(name) {
+        return Ok(());
+    }
+    let search = search_other_types(client, &name.path.bucket, Some(&name.path))?;
+    if has_value(client, name.bucket_type(), &name.path).unwrap_or(false) {
         return Ok(());
     }
     let redis_key = BucketKey { bucket: REDIS_DATABASES[0].to_owned(), key: name.path.to_string() };
-    match (find_key(client, name), has_value(client, BucketType::Redis, &redis_key)) {
-        (Ok(Some(other)), _) => Err(forgotten_type_error(&name.to_string(), other, name.bucket_type())),
+    match (search, has_value(client, BucketType::Redis, &redis_key)) {
         (_, Ok(true)) => {
             let message =
                 format!("{name} is a key of Redis database 0; nothing was changed. Name it as {redis_key}");
             Err(exit_error(USAGE, message))
         }
-        (Err(cause), _) | (_, Err(cause)) if name.bucket_type() == BucketType::Default => {
+        (Search::Failed(cause), _) | (_, Err(cause)) if name.bucket_type() == BucketType::Default => {
             Err(unknown_type_error(&name.to_string(), cause))
         }
         _ => Ok(()),
     }
 }
 
-/// Returns `true` if `name` has an explicit type, or a value in the implied one.
-fn is_certain(client: &HttpClient, name: &KeyName) -> anyhow::Result<bool> {
-    if name.type_arg.given.is_some() || name.hidden {
-        return Ok(true);
-    }
-    is_found(client, has_value(client, name.bucket_type(), &name.path))
-}
-
-/// Returns another type in which `name` has a value.
-fn find_key(client: &HttpClient, name: &KeyName) -> anyhow::Result<Option<BucketType>> {
-    find_other_type(&name.path.bucket, |other| has_value(client, other, &name.path))
-}
-
-/// Fails if `bucket` was given without a type, and may be in use only in another type. Warns if it is in use in both.
-pub(crate) fn check_bucket_type(client: &HttpClient, type_arg: TypeArg, bucket: &str) -> anyhow::Result<()> {
-    if type_arg.given.is_some() {
+/// Fails if `bucket` has keys in another type. Unless it has keys in the implied type, also fails if it has properties or
+/// indexes in another one, or if nothing shows which type is meant.
+fn check_change(client: &HttpClient, bucket: &str, key: Option<&BucketKey>) -> anyhow::Result<()> {
+    let implied = BucketType::implied_by(bucket.as_bytes());
+    let search = search_other_types(client, bucket, key)?;
+    if key.is_some_and(|key| has_value(client, implied, key).unwrap_or(false))
+        || has_keys(client, implied, bucket).unwrap_or(false)
+    {
         return Ok(());
     }
-    let implied = type_arg.of(bucket);
-    if !is_found(client, has_keys(client, implied, bucket))? {
-        return check_bucket_without_keys(client, bucket);
-    }
-    if let Ok(Some(other)) = find_other_type(bucket, |other| has_keys(client, other, bucket)) {
-        print_stderr(&format!(
-            "gramme: using the bucket '{bucket}' of the type `{implied}`, but it has keys in `{other}`; see --type"
-        ));
-    }
-    Ok(())
-}
-
-/// Checks a bucket of which no key was found in the implied type.
-fn check_bucket_without_keys(client: &HttpClient, bucket: &str) -> anyhow::Result<()> {
-    let implied = BucketType::implied_by(bucket.as_bytes());
-    let is_in_use = is_configured(client, implied, bucket).unwrap_or(false);
-    let is_meant =
-        |other| Ok((!is_in_use && is_configured(client, other, bucket)?) || has_keys(client, other, bucket)?);
-    let name = format!("the bucket '{bucket}'");
-    match find_other_type(bucket, is_meant) {
-        Ok(Some(other)) => Err(forgotten_type_error(&name, other, implied)),
-        Err(cause) if !is_in_use && implied == BucketType::Default => Err(unknown_type_error(&name, cause)),
+    match (search, find_other_type(bucket, |other| is_configured(client, other, bucket))) {
+        (_, Ok(Some(other))) => Err(forgotten_type_error(bucket.as_bytes(), other.name())),
+        // The number of a database leaves no doubt.
+        (Search::Failed(cause), _) | (_, Err(cause))
+            if implied == BucketType::Default && !is_configured(client, implied, bucket).unwrap_or(false) =>
+        {
+            Err(unknown_type_error(&format!("the bucket '{bucket}'"), cause))
+        }
         _ => Ok(()),
     }
 }
@@ -262,13 +266,14 @@ mod tests {
     fn stale_replica_does_not_hide_key_to_delete() {
         let path = "b/recent".parse().expect("a name");
         let name = KeyName { path, type_arg: TypeArg { given: None }, hidden: false };
-        let error = check_deleted_name(&client(EMPTY, EMPTY), &name).expect_err("a refusal");
+        let error = check_deleted_name(&client(EMPTY, TOO_LARGE), &name).expect_err("a refusal");
         assert!(error.to_string().contains("--type lww"), "{error}");
     }
 
     #[test]
     fn type_is_not_guessed_after_unfinished_search() {
         for (in_default, in_lww, advice) in [
+            (FOUND, FOUND, Some("--type lww")),
             (TOO_LARGE, FOUND, Some("--type lww")),
             (NO_QUORUM, FOUND, Some("--type lww")),
             (TOO_LARGE, TOO_LARGE, Some("--type default")),
@@ -283,7 +288,7 @@ mod tests {
             let check = |given| {
                 let type_arg = TypeArg { given };
                 let name = KeyName { path: "b/new".parse().expect("a name"), type_arg, hidden: false };
-                [check_written_name(&client, &name), check_bucket_type(&client, type_arg, "b")]
+                [check_written_name(&client, &name), check_changed_bucket(&client, type_arg, "b")]
             };
             for result in check(None) {
                 match (result, advice) {

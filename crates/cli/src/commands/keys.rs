@@ -11,7 +11,7 @@ use serde::de::DeserializeOwned;
 
 use crate::cli::KeysArgs;
 use crate::commands::get::write_stdout;
-use crate::commands::key_path::check_bucket_type;
+use crate::commands::key_path::check_read_bucket;
 use crate::http_client::{HttpClient, HttpRequest};
 use crate::logging;
 
@@ -55,6 +55,7 @@ pub(crate) fn run(args: &KeysArgs) -> anyhow::Result<()> {
         return Err(exit_error(USAGE, "the bucket must not be empty"));
     }
     let client = HttpClient::new(&args.endpoint, Duration::from_millis(args.timeout.into()))?;
+    check_read_bucket(&client, args.type_arg, &args.bucket)?;
     let prefix = encode_segment(args.prefix.as_bytes());
     let path = format!("{}/keys?prefix={prefix}&timeout={}", args.type_arg.path(&args.bucket), args.timeout);
     let count = if args.reverse || args.values || args.limit.is_some() || args.after.is_some() {
@@ -65,7 +66,6 @@ pub(crate) fn run(args: &KeysArgs) -> anyhow::Result<()> {
         keys.len()
     };
     if count == 0 {
-        check_bucket_type(&client, args.type_arg, &args.bucket)?;
         logging::print_stderr(&format!(
             "gramme: no matching keys in bucket '{}' of type {}",
             args.bucket,

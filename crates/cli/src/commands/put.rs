@@ -8,7 +8,7 @@ use gramme_object::BucketType;
 
 use crate::cli::{DeleteArgs, KeyArgs, PutArgs, TouchArgs, WriteArgs};
 use crate::commands::get::read;
-use crate::commands::key_path::{check_deleted_name, check_other_types, check_written_name, key_request};
+use crate::commands::key_path::{check_deleted_name, check_read_name, check_written_name, key_request};
 use crate::http_client::{HttpClient, HttpRequest};
 
 pub(crate) fn run(args: &PutArgs) -> anyhow::Result<()> {
@@ -24,6 +24,7 @@ pub(crate) fn run_delete(args: &DeleteArgs) -> anyhow::Result<()> {
 
 pub(crate) fn run_touch(args: &TouchArgs) -> anyhow::Result<()> {
     let client = HttpClient::new(&args.key.endpoint, Duration::from_millis(args.key.timeout.into()))?;
+    check_read_name(&client, &args.key.name)?;
     let mut path = format!("{}&touch=true", key_request(&args.key));
     for (name, threshold) in [("w", args.w), ("r", args.r)] {
         path += &threshold.map(|threshold| format!("&{name}={threshold}")).unwrap_or_default();
@@ -32,10 +33,7 @@ pub(crate) fn run_touch(args: &TouchArgs) -> anyhow::Result<()> {
     let response = client.send(&HttpRequest { method: "PUT", path, headers, body: Vec::new() })?;
     match response.status {
         204 => Ok(()),
-        404 => {
-            check_other_types(&client, &args.key.name)?;
-            Err(exit_error(NOT_FOUND, format!("{}: not found", args.key.name.path)))
-        }
+        404 => Err(exit_error(NOT_FOUND, format!("{}: not found", args.key.name.path))),
         _ => Err(response.error()),
     }
 }

@@ -104,7 +104,7 @@ fn keys_are_listed() -> anyhow::Result<()> {
     }
     shell.run(0, &["delete", "listed/gone", "--w", "all"])?;
     shell.run(0, &["put", "listed/other", "x", "--type", "lww", "--w", "all"])?;
-    let (out, _) = shell.run(0, &["keys", "listed"])?;
+    let (out, _) = shell.run(0, &["keys", "listed", "--type", "default"])?;
     let mut lines: Vec<_> = out.lines().collect();
     lines.sort_unstable();
     ensure!(lines == ["one", "with/slash"], "{out}");

@@ -110,12 +110,12 @@ fn query_hashes_and_groups(cluster: &TestCluster) -> anyhow::Result<()> {
     let printed = run(cluster, "index query --type redis 0 by-age --gte 30 --lt 40")?;
     ensure!(printed == "31\tuser:8\n34\tuser:7\n", "{printed}");
     for (key, total) in [("ann%2F1", 9), ("ann%2F2", 10), ("bob%2F1", 11)] {
-        let path = format!("/types/grouped/buckets/orders/keys/{key}");
+        let path = format!("/types/grouped/buckets/purchases/keys/{key}");
         let body = json!({ "total": total });
         cluster.http(0).put(&path, &[], body.to_string().as_bytes())?.assert_status(204)?;
     }
-    run(cluster, "index create --type grouped orders by-total --field total:number --per-group")?;
-    let printed = run(cluster, "index query --type grouped orders by-total --group ann --reverse")?;
+    run(cluster, "index create --type grouped purchases by-total --field total:number --per-group")?;
+    let printed = run(cluster, "index query --type grouped purchases by-total --group ann --reverse")?;
     ensure!(printed == "10\tann/2\n9\tann/1\n", "{printed}");
     Ok(())
 }
@@ -157,7 +157,7 @@ fn irregular_documents_and_strict_keys_are_found_or_named() -> anyhow::Result<()
 }
 
 fn reject_invalid_requests(cluster: &TestCluster) -> anyhow::Result<()> {
-    let per_group = "/types/grouped/buckets/orders/indexes/by-total/keys";
+    let per_group = "/types/grouped/buckets/purchases/indexes/by-total/keys";
     for (method, path, body, status, code) in [
         ("PUT", BY_STATUS, r#"{"fields":[{"name":"other"}]}"#, 409, "index-exists"),
         ("PUT", "/buckets/b/indexes/i", r#"{"fields":[]}"#, 400, "bad-index"),

@@ -131,6 +131,42 @@ fn commands_name_forgotten_type() -> anyhow::Result<()> {
 }
 
 #[test]
+fn commands_refuse_bucket_that_exists_in_two_types() -> anyhow::Result<()> {
+    supervise!();
+    let cluster = TestCluster::start(1)?;
+    let saved = text(&cluster.state.path().join("saved"));
+    for setup in [
+        "put b/k v",
+        "index create b by-a --field a",
+        "put b/other v --type lww",
+        &format!("backup {saved} --create"),
+    ] {
+        expect(&cluster, setup, 0, "")?;
+    }
+    for command in [
+        "get b/k",
+        "explain b/k",
+        "keys b",
+        "export b",
+        &format!("export b --backup {saved}"),
+        &format!("restore {saved} --bucket b"),
+        &format!("restore {saved} --key b/k"),
+        "index query b by-a",
+        "index create b by-b --field b",
+        "index drop b by-a",
+        "put b/k w",
+        "put b/new w",
+        "touch b/k --expires 1d",
+        "delete b/k",
+        "props b read_only=true",
+    ] {
+        expect(&cluster, command, 2, "Add --type lww or --type default")?;
+        expect(&cluster, &format!("{command} --type default"), 0, "")?;
+    }
+    Ok(())
+}
+
+#[test]
 fn commands_do_not_guess_type_if_replicas_are_slow_or_down() -> anyhow::Result<()> {
     supervise!();
     let cluster = TestCluster::builder(3).proxy().start()?;
@@ -158,12 +194,12 @@ fn keys_with_similar_names_are_not_confused() -> anyhow::Result<()> {
     for name in ["0/session --type default", "0/session --type strict", "3/k --type lww"] {
         run(&format!("put {name} other"), 0, "")?;
     }
-    ensure!(!run("export 0", 0, "lock")?.contains("other"));
-    run("props 0", 0, "it has keys in `default`")?;
+    ensure!(!run("export 0 --type redis", 0, "lock")?.contains("other"));
+    run("props 0", 2, "Add --type default or --type redis")?;
     run("delete 3/k --blind", 2, "--type lww")?;
     run(&format!("backup {saved} --create"), 0, "")?;
     run("put 0/session --type default newer", 0, "")?;
-    for selection in ["--key 0/session", "--bucket 0"] {
+    for selection in ["--key 0/session --type redis", "--db 0"] {
         run(
             &format!("restore {saved} {selection} --existing replace"),
             6,
@@ -176,7 +212,7 @@ fn keys_with_similar_names_are_not_confused() -> anyhow::Result<()> {
     redis.expect("GET session", "$5|other|")?;
     redis.expect("SET api/users 1", "+OK|")?;
     run("delete api/users", 2, "Name it as 0/api/users")?;
-    run("delete 0/api/users", 0, "")?;
+    run("delete 0/api/users --type redis", 0, "")?;
     redis.expect("EXISTS api/users", ":0|")
 }
 

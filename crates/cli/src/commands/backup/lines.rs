@@ -34,6 +34,7 @@ use super::restore::{Batch, Target};
 use super::source::Source;
 use super::{history, properties};
 use crate::cli::{ExportArgs, ImportArgs};
+use crate::commands::key_path::forgotten_type_error;
 use crate::logging::print_stderr;
 
 /// How long an export waits for hinted handoff and partition transfers.
@@ -196,27 +197,24 @@ struct Printer<'a> {
     args: &'a ExportArgs,
     out: StdoutLock<'static>,
     lines: u64,
-    /// Another type that has a bucket with the selected name, if the command states no type.
-    other_type: Option<String>,
 }
 
 impl Printer<'_> {
-    /// Returns `true` if `key` is to be printed. Records its type if only that differs.
-    fn select(&mut self, key: &Key, strict_keys: &StrictKeys) -> bool {
+    /// Returns `true` if `key` is to be printed. Fails if the command states no type, and only the type differs.
+    fn select(&self, key: &Key, strict_keys: &StrictKeys) -> anyhow::Result<bool> {
         let ExportArgs { bucket, type_arg, .. } = self.args;
         let includes_key = |bucket_type: BucketType| {
             let is_hidden = bucket_type == BucketType::Redis && strict_keys.is_hidden(key);
             bucket_type.includes(key.bucket_type(), key.bucket()) && !is_hidden
         };
-        let Some(bucket) = bucket else { return type_arg.given.is_none_or(includes_key) };
+        let Some(bucket) = bucket else { return Ok(type_arg.given.is_none_or(includes_key)) };
         if key.bucket() != bucket.as_bytes() {
-            return false;
+            return Ok(false);
         }
-        let is_selected = includes_key(type_arg.of(bucket));
-        if type_arg.given.is_none() && key.bucket_type() != type_arg.of(bucket).name() && !is_selected {
-            self.other_type = Some(key.bucket_type().to_owned());
+        if type_arg.given.is_none() && !type_arg.of(bucket).includes(key.bucket_type(), key.bucket()) {
+            return Err(forgotten_type_error(key.bucket(), key.bucket_type()));
         }
-        is_selected
+        Ok(includes_key(type_arg.of(bucket)))
     }
 
     fn print(&mut self, key: &Key, object: &VisibleObject) -> anyhow::Result<()> {
@@ -229,18 +227,12 @@ impl Printer<'_> {
 }
 
 pub(crate) fn export(args: &ExportArgs) -> anyhow::Result<()> {
-    let mut printer = Printer { args, out: std::io::stdout().lock(), lines: 0, other_type: None };
+    let mut printer = Printer { args, out: std::io::stdout().lock(), lines: 0 };
     match &args.location {
         Some(location) => export_backup(args, &Location::open(location)?, &mut printer)?,
         None => export_cluster(args, &mut printer)?,
     }
     if printer.lines == 0 {
-        if let Some(other) = printer.other_type {
-            let message = format!(
-                "nothing to export, but the bucket type `{other}` has such a bucket; add --type {other}"
-            );
-            return Err(exit_error(USAGE, message));
-        }
         print_stderr("gramme: nothing to export");
     }
     Ok(())
@@ -254,7 +246,7 @@ fn export_cluster(args: &ExportArgs, printer: &mut Printer<'_>) -> anyhow::Resul
             continue;
         }
         source.rows(partition, source.partition_hashes(partition), |row| {
-            if printer.select(&row.key, &strict_keys) {
+            if printer.select(&row.key, &strict_keys)? {
                 printer.print(&row.key, &source.visible(&row.key, Object::decode(&row.object)?))?;
             }
             Ok(())
@@ -282,7 +274,7 @@ fn export_backup(args: &ExportArgs, location: &Location, printer: &mut Printer<'
                 unreadable_packs += 1;
                 break;
             };
-            if printer.select(&row.key, &strict_keys) {
+            if printer.select(&row.key, &strict_keys)? {
                 // The backup has already resolved the conflicts of last-write-wins buckets.
                 let resolution = ConflictResolution::for_key(&row.key, true);
                 let object = Object::decode(&row.object)?

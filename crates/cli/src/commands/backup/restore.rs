@@ -13,12 +13,14 @@ use gramme_admin::status::StatusResponse;
 use gramme_api::StrictKeys;
 use gramme_backup::{Location, Manifest, Pack, ReadClaim, Reader, RestoreScope};
 use gramme_config::exit::{NOT_FOUND, REJECTED, exit_error};
+use gramme_object::{BucketType, Key};
 
 use super::properties::{self, Differences, Policy};
 use super::source::{successful, wait_for_handoff, with_retries};
 use super::{history, in_parallel, indexes, progress_bar, users};
 use crate::cli::{Endpoint, RestoreArgs, Selection};
 use crate::commands::get::write_stdout;
+use crate::commands::key_path::forgotten_type_error;
 use crate::http_client::{DRY_RUN, HttpClient, HttpRequest, parse_json};
 use crate::logging::print_stderr;
 use crate::names;
@@ -31,8 +33,8 @@ const START_PATIENCE: Duration = Duration::from_secs(10);
 const MAX_BATCH_ROWS: usize = 500;
 const MAX_BATCH_BYTES: usize = 1 << 20;
 const MAX_CONCURRENT_PACKS: usize = 4;
-const SELECTION_HINT: &str = " (a bucket of another type than `default` needs --type, a key with a slash needs its bucket, and \
-     --prefix does not include the bucket)";
+const SELECTION_HINT: &str =
+    " (a key with a slash needs its bucket, and --prefix does not include the bucket)";
 
 /// The destination cluster of a restore or import, which receives rows in batches.
 pub(super) struct Target {
@@ -224,6 +226,7 @@ pub(crate) fn run(args: &RestoreArgs) -> anyhow::Result<()> {
     let scope =
         RestoreScope { cluster_id: target.client.status()?.cluster_id, selection: selection.encode() };
     let mut claim = claim_backup(args, &location, manifest, &scope)?;
+    check_bucket_types(&reader, selection)?;
     let writes_keys = !args.dry_run && !selection.no_keys;
     if writes_keys && !args.allow_unreachable {
         target.wait_for_delivery()?;
@@ -309,6 +312,28 @@ fn claim_backup<'a>(
     let claim = ReadClaim::for_restore(location, manifest, scope)?;
     history::check_unrecorded(location, &args.backup, manifest, scope, &claim)?;
     Ok(claim)
+}
+
+/// Fails if a bucket that was named without a type has keys in another type. A backup has no list of its buckets.
+fn check_bucket_types(reader: &Reader<'_>, selection: &Selection) -> anyhow::Result<()> {
+    let named = selection.untyped_buckets();
+    if named.is_empty() {
+        return Ok(());
+    }
+    let has_other_type = |key: &Key| {
+        named.contains(&key.bucket())
+            && !BucketType::implied_by(key.bucket()).includes(key.bucket_type(), key.bucket())
+    };
+    let packs = reader.packs();
+    let found = in_parallel(packs.chunks(packs.len().div_ceil(MAX_CONCURRENT_PACKS).max(1)), |packs| {
+        // The restore itself reports unreadable packs.
+        let rows = packs.iter().flat_map(|pack| reader.rows(pack).map_while(Result::ok));
+        rows.map(|row| row.key).find(has_other_type)
+    });
+    match found.into_iter().flatten().next() {
+        Some(key) => Err(forgotten_type_error(key.bucket(), key.bucket_type())),
+        None => Ok(()),
+    }
 }
 
 /// Returns `true` if every member has reported that it stores no key.

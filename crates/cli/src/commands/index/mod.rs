@@ -15,7 +15,7 @@ use gramme_config::exit::is_unavailable;
 
 use crate::cli::{CreateIndexArgs, IndexArgs, IndexCommand, ListIndexesArgs};
 use crate::commands::get::write_stdout;
-use crate::commands::key_path::check_bucket_type;
+use crate::commands::key_path::check_changed_bucket;
 use crate::commands::user::check_success;
 use crate::http_client::{HttpClient, HttpRequest, HttpResponse, parse_json};
 use crate::logging::print_stderr;
@@ -35,8 +35,10 @@ pub(crate) fn run(args: &IndexArgs) -> anyhow::Result<()> {
         IndexCommand::List(list_args) => list(&client()?, list_args),
         IndexCommand::Query(query_args) => query::run(&args.endpoint, query_args),
         IndexCommand::Drop(index) => {
+            let client = client()?;
+            check_changed_bucket(&client, index.type_arg, &index.bucket)?;
             let request = HttpRequest { method: "DELETE", path: index.path(), ..HttpRequest::default() };
-            check_success(client()?.send(&request)?)?;
+            check_success(client.send(&request)?)?;
             write_stdout(format!("dropped index {}\n", index.name).as_bytes())
         }
     }
@@ -55,7 +57,7 @@ pub(super) fn declare(
 
 fn create(client: &HttpClient, args: &CreateIndexArgs) -> anyhow::Result<()> {
     let CreateIndexArgs { index, fields, prefix, per_group, no_wait } = args;
-    check_bucket_type(client, index.type_arg, &index.bucket)?;
+    check_changed_bucket(client, index.type_arg, &index.bucket)?;
     let definition = DefinitionBody { fields: fields.clone(), prefix: prefix.clone(), per_group: *per_group };
     let mut info: IndexInfo = parse_json(&declare(client, &index.path(), &definition)?.body)?;
     if !no_wait {

@@ -10,12 +10,14 @@ use serde_json::{Map, Value};
 
 use crate::cli::{Endpoint, QueryIndexArgs};
 use crate::commands::get::write_stdout;
+use crate::commands::key_path::check_read_bucket;
 use crate::commands::keys::Item;
 use crate::http_client::HttpClient;
 use crate::logging::print_stderr;
 
 pub(super) fn run(endpoint: &Endpoint, args: &QueryIndexArgs) -> anyhow::Result<()> {
     let client = HttpClient::new(endpoint, Duration::from_millis(args.timeout.into()))?;
+    check_read_bucket(&client, args.index.type_arg, &args.index.bucket)?;
     if args.json {
         // The fields of a value are passed through as the node sent them.
         print_pages(&client, args, |item: &QueryItem<Map<String, Value>>| {

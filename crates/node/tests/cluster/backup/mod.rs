@@ -57,7 +57,7 @@ fn backups_under_load_and_with_nodes_down_are_restored() -> anyhow::Result<()> {
         "{listed}"
     );
     let complete = listed[0]["name"].as_str().context("no name")?;
-    let restore = ["restore", &backup, "--bucket", "some", "--dry-run", "--name", complete];
+    let restore = ["restore", &backup, "--type=default", "--bucket=some", "--dry-run", "--name", complete];
     expect(&cluster, &restore[..5], 4, &format!("choose it with --name {complete}"))?;
     expect(&cluster, &restore, 0, "2 unchanged")?;
     expect(&cluster, &["export", "--backup", &backup], 4, "add --allow-incomplete")?;
