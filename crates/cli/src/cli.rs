@@ -167,14 +167,14 @@ pub(crate) enum Command {
     ///
     /// Each line has the fields `type`, `bucket`, `key`, `value` (or `collection` for a hash or set),
     /// `content_type`, `headers`, `expires` and `modified`. Data that is not UTF-8 is in `bucket_base64`,
-    /// `key_base64` or `value_base64`. Siblings are consecutive lines with the same key. Exits with 5 if
+    /// `key_base64`, `value_base64` or `headers_base64`. Siblings are consecutive lines with the same key. Exits with 5 if
     /// acknowledged writes may be missing.
     ///
     /// Needs the role backup or admin. With --to, read is enough, and --backup does not contact the cluster.
     Export(ExportArgs),
     /// Write values from JSON Lines in the format of `gramme export`, or copy the keys of a Redis server
     ///
-    /// Each line needs `bucket`, `key` and `value`. A value that is not a string is stored as JSON. If some
+    /// Each line needs `bucket`, `key` and `value`. A value that is not a string is stored as its JSON text. If some
     /// lines are rejected, reports them, writes the rest and exits with 6. You can safely repeat this
     /// command.
     ///

@@ -70,11 +70,11 @@ pub fn main(version: &'static str, run_node: fn(&NodeArgs) -> anyhow::Result<()>
         Command::LastBackup(args) => commands::last_backup::run(&args),
         Command::Export(args) => match &args.to {
             Some(url) => commands::migrate::run(Direction::Export, url, &args.migration, &args.endpoint),
-            None => commands::backup::lines::export(&args),
+            None => commands::backup::export::run(&args),
         },
         Command::Import(args) => match &args.from {
             Some(url) => commands::migrate::run(Direction::Import, url, &args.migration, &args.endpoint),
-            None => commands::backup::lines::import(&args),
+            None => commands::backup::import::run(&args),
         },
         Command::Bench(args) => commands::bench::run(&args),
         Command::Man { dir } => std::fs::create_dir_all(&dir)

@@ -6,9 +6,11 @@
 //! Instead, a backup contains each key once, as a read from all owners would return it. It reads only the Merkle leaves that
 //! differ from the previous backup, and stores only the rows that differ. [`gramme_backup`] describes the files.
 
+pub(crate) mod export;
 mod history;
+pub(crate) mod import;
 mod indexes;
-pub(crate) mod lines;
+mod lines;
 mod properties;
 pub(crate) mod restore;
 mod source;

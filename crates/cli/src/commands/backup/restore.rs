@@ -51,6 +51,12 @@ pub(super) struct Batch {
     pub(super) totals: Totals,
 }
 
+impl Batch {
+    pub(super) const fn is_empty(&self) -> bool {
+        self.rows == 0
+    }
+}
+
 /// The number of keys with each result.
 #[derive(Default)]
 pub(super) struct Totals {

@@ -6,6 +6,7 @@
 
 mod drill;
 mod faulty_proxy;
+mod import;
 mod s3;
 
 use std::io::{BufRead, BufReader, Read, Write};
