@@ -37,7 +37,7 @@ impl FromStr for Recipient {
     type Err = anyhow::Error;
 
     fn from_str(text: &str) -> anyhow::Result<Self> {
-        let recipient = Self(text.to_owned());
+        let recipient = Self(gramme_text::trim(text).to_owned());
         recipient.key().map(|_| recipient)
     }
 }
@@ -52,8 +52,10 @@ impl Identities {
     /// # Errors
     /// Fails if the file cannot be read or has another format.
     pub fn read(path: &Path) -> anyhow::Result<Self> {
-        let read =
-            || anyhow::Ok(age::IdentityFile::from_buffer(&std::fs::read(path)?[..])?.into_identities()?);
+        let read = || {
+            let text = gramme_text::read_credentials(path)?;
+            anyhow::Ok(age::IdentityFile::from_buffer(text.as_bytes())?.into_identities()?)
+        };
         let invalid =
             |error| exit_error(USAGE, format!("cannot read private keys from {}: {error}", path.display()));
         read().map(Self).map_err(invalid)

@@ -147,8 +147,8 @@ fn root_certificates() -> anyhow::Result<RootCerts> {
         return Ok(RootCerts::WebPki);
     };
     let invalid = |reason: String| exit_error(USAGE, format!("AWS_CA_BUNDLE={}: {reason}", path.display()));
-    let text = std::fs::read(&path).map_err(|error| invalid(error.to_string()))?;
-    let certificates = ureq::tls::parse_pem(&text).filter_map(|item| match item {
+    let text = gramme_text::read_credentials(path.as_ref()).map_err(|error| invalid(error.to_string()))?;
+    let certificates = ureq::tls::parse_pem(text.as_bytes()).filter_map(|item| match item {
         Ok(PemItem::Certificate(certificate)) => Some(certificate),
         _ => None,
     });

@@ -63,7 +63,8 @@ impl Fixture {
     fn encrypt(&mut self) -> Identities {
         let identity = age::x25519::Identity::generate();
         let file = tempfile::NamedTempFile::new().expect("a file");
-        fs::write(file.path(), identity.to_string().expose_secret()).expect("written");
+        fs::write(file.path(), format!("\u{feff}{} \r\n", identity.to_string().expose_secret()))
+            .expect("written");
         self.recipients = vec![identity.to_public().to_string().parse().expect("a recipient")];
         Identities::read(file.path()).expect("an identity")
     }

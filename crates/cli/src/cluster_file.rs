@@ -48,9 +48,8 @@ impl ClusterFile {
 
     /// Reads the file at `path`.
     pub(crate) fn read(path: &Path) -> anyhow::Result<Self> {
-        let text = fs::read(path).with_context(|| format!("cannot read {}", path.display()))?;
-        serde_json::from_slice(&text)
-            .with_context(|| format!("{} is not a valid cluster.json", path.display()))
+        let text = gramme_text::read_file(path).with_context(|| format!("cannot read {}", path.display()))?;
+        serde_json::from_str(&text).with_context(|| format!("{} is not a valid cluster.json", path.display()))
     }
 
     /// Reads the `cluster.json` of the cluster that the current user started last with `gramme dev`.

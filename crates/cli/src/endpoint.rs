@@ -1,8 +1,28 @@
 //! Options that select the node to connect to.
 
+use std::convert::Infallible;
 use std::path::PathBuf;
 
 use clap::Args;
+use gramme_config::exit::{USAGE, exit_error};
+
+/// Returns the user's secret in `GRAMME_SECRET` without surrounding space, or `None` if there is none.
+pub(crate) fn secret() -> anyhow::Result<Option<String>> {
+    let value = std::env::var_os("GRAMME_SECRET").unwrap_or_default();
+    let value = value.to_string_lossy();
+    let secret = gramme_text::trim(&value);
+    if !secret.bytes().all(|byte| byte.is_ascii_graphic()) {
+        let message = "GRAMME_SECRET must consist of printable ASCII characters without spaces; nothing was sent. If it \
+                       comes from a file, save that file as UTF-8";
+        return Err(exit_error(USAGE, message));
+    }
+    Ok((!secret.is_empty()).then(|| secret.to_owned()))
+}
+
+/// Parses an argument that may come from a line of a file.
+pub(crate) fn trimmed(text: &str) -> Result<String, Infallible> {
+    Ok(gramme_text::trim(text).to_owned())
+}
 
 /// Connection options. The user's secret is read from the environment, because other users can see arguments.
 #[derive(Clone, Debug, Default, Args)]
@@ -15,7 +35,8 @@ pub(crate) struct Endpoint {
         global = true,
         value_name = "HOST:PORT",
         env = "GRAMME_ENDPOINT",
-        value_delimiter = ','
+        value_delimiter = ',',
+        value_parser = trimmed
     )]
     pub(crate) nodes: Vec<String>,
     /// The CA certificate from `gramme certificate show-ca`, or from the issuer of `tls_cert_file`. Enables TLS

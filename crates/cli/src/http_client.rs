@@ -22,7 +22,7 @@ use ureq::unversioned::resolver::{ResolvedSocketAddrs, Resolver};
 use ureq::unversioned::transport::{DefaultConnector, NextTimeout};
 
 use crate::cluster_file::ClusterFile;
-use crate::endpoint::Endpoint;
+use crate::endpoint::{Endpoint, secret};
 
 /// The extra time that the CLI waits beyond the request timeout for the node's response.
 const TIMEOUT_GRACE: Duration = Duration::from_millis(500);
@@ -209,7 +209,7 @@ impl HttpClient {
             [] => ClusterFile::last()?.nodes.into_iter().map(|node| node.http).collect(),
             nodes => nodes.iter().map(|node| address(node)).collect::<Result<_, _>>()?,
         };
-        let input = std::env::var("GRAMME_SECRET").ok().filter(|secret| !secret.is_empty());
+        let input = if key.is_some() { None } else { secret()? };
         let auth = match (key, input) {
             (Some(key), _) => Auth::LocalAdmin(key),
             (None, Some(secret)) => Auth::Bearer(secret),
@@ -521,7 +521,7 @@ impl HttpClient {
 /// Returns the default config path if the environment configures a node but no endpoint or secret.
 fn local_node_config(endpoint: &Endpoint) -> Option<PathBuf> {
     let variable = |name: &str| std::env::var(name).ok();
-    let has_user = variable("GRAMME_SECRET").is_some_and(|secret| !secret.is_empty());
+    let has_user = !matches!(secret(), Ok(None));
     (env_configures_node(variable) && !has_user && endpoint.nodes.is_empty())
         .then(|| DEFAULT_CONFIG_FILE.into())
 }
@@ -548,9 +548,9 @@ fn is_local(node: &str) -> bool {
 }
 
 fn load_root_certs(path: &Path) -> anyhow::Result<Vec<Certificate<'static>>> {
-    let text = std::fs::read(path)
+    let text = gramme_text::read_credentials(path)
         .map_err(|error| exit_error(USAGE, format!("--cacert {}: {error}", path.display())))?;
-    let found = ureq::tls::parse_pem(&text).filter_map(|item| match item {
+    let found = ureq::tls::parse_pem(text.as_bytes()).filter_map(|item| match item {
         Ok(PemItem::Certificate(certificate)) => Some(certificate),
         _ => None,
     });

@@ -70,10 +70,10 @@ impl Address {
         }
         let mut roots = Vec::new();
         for path in &self.ca_files {
-            roots.extend(std::fs::read(path).map_err(|error| {
+            let text = gramme_text::read_credentials(path).map_err(|error| {
                 exit_error(USAGE, format!("cannot read the CA certificate {}: {error}", path.display()))
-            })?);
-            roots.push(b'\n');
+            })?;
+            roots.extend(text.into_bytes());
         }
         let invalid = |error: &dyn std::fmt::Display| {
             let paths: Vec<String> = self.ca_files.iter().map(|path| path.display().to_string()).collect();

@@ -11,7 +11,7 @@ use crate::cli::BackupChoice;
 use crate::cli::names::{KeyName, TypeArg, type_parser};
 use crate::cli::time::{parse_duration, parse_expiry, parse_timeout};
 use crate::commands::bench::LatencySlo;
-use crate::endpoint::Endpoint;
+use crate::endpoint::{Endpoint, trimmed};
 
 #[derive(Clone, Debug, Args)]
 pub(crate) struct KeyArgs {
@@ -270,7 +270,7 @@ pub(crate) struct MigrationArgs {
 pub(crate) struct BenchArgs {
     /// Comma-separated HTTP addresses of all nodes (default: the cluster that `gramme dev` started last). Set GRAMME_SECRET
     /// to authenticate
-    #[arg(long, value_name = "HOST:PORT", env = "GRAMME_ENDPOINT", value_delimiter = ',')]
+    #[arg(long, value_name = "HOST:PORT", env = "GRAMME_ENDPOINT", value_delimiter = ',', value_parser = trimmed)]
     pub(crate) endpoint: Vec<String>,
     /// The `cluster.json` file written by `gramme dev`. Overrides --endpoint
     #[arg(long)]

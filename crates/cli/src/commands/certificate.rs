@@ -74,7 +74,7 @@ pub(crate) fn run(args: &CertificateArgs) -> anyhow::Result<()> {
 
 fn print_ca(config: &Path) -> anyhow::Result<()> {
     let path = load(config)?.ca_file;
-    write_stdout(&std::fs::read(&path).with_context(|| format!("cannot read {}", path.display()))?)
+    write_stdout(certificates::read_file(&path)?.as_bytes())
 }
 
 /// Describes the cluster and the expiry time of a certificate.
@@ -99,10 +99,7 @@ fn show(config: &Config) -> anyhow::Result<()> {
 }
 
 fn show_client(directory: &Path) -> anyhow::Result<()> {
-    let read = |name: &str| {
-        let path = directory.join(name);
-        std::fs::read(&path).with_context(|| format!("cannot read {}", path.display()))
-    };
+    let read = |name: &str| certificates::read_file(&directory.join(name)).map(String::into_bytes);
     let credentials = Credentials::from_pem(&read("ca.pem")?, &read("client.pem")?, &read("client.key")?)?;
     let Role::Client(name) = credentials.role() else {
         bail!("client.pem in {} is a node certificate, not a client certificate", directory.display())

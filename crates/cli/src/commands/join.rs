@@ -1,7 +1,5 @@
 //! `gramme token create` and `gramme join`: add a machine to an existing cluster.
 
-use std::fs;
-use std::io::Read;
 use std::time::Duration;
 
 use gramme_base::NewerFormatError;
@@ -20,7 +18,7 @@ use crate::cli::{JoinArgs, TokenArgs, TokenCommand};
 use crate::commands::get::write_stdout;
 use crate::http_client::record_change;
 
-const MAX_TOKEN_BYTES: u64 = 64 << 10;
+const MAX_TOKEN_BYTES: usize = 64 << 10;
 
 pub(crate) fn run_token(args: &TokenArgs) -> anyhow::Result<()> {
     let TokenCommand::Create { ttl, max_uses, no_ca_key, config } = &args.command;
@@ -66,7 +64,8 @@ pub(crate) fn run(args: &JoinArgs) -> anyhow::Result<()> {
 /// Parses a join token from the argument, or from standard input if the argument is `-`.
 fn read_token(input: &str) -> anyhow::Result<JoinToken> {
     let input = match input {
-        "-" => std::io::read_to_string(std::io::stdin().take(MAX_TOKEN_BYTES))?,
+        "-" => gramme_text::read(std::io::stdin(), MAX_TOKEN_BYTES)
+            .map_err(|error| exit_error(USAGE, format!("cannot read the join token: {error}")))?,
         input => input.to_owned(),
     };
     JoinToken::from_text(&input).map_err(|error| {
@@ -76,7 +75,7 @@ fn read_token(input: &str) -> anyhow::Result<JoinToken> {
 
 /// Renews the node's certificate through the node that created the join token. The private key is kept.
 pub(crate) fn renew(config: &Config, input: &str) -> anyhow::Result<()> {
-    let key = NodeKey::from_pem(&fs::read_to_string(&config.key_file)?)?;
+    let key = NodeKey::from_pem(&certificates::read_file(&config.key_file)?)?;
     let token = read_token(input)?;
     let own_cluster = certificates::read(config)?.cluster().to_owned();
     if token.cluster != own_cluster {

@@ -13,6 +13,7 @@ use gramme_migrate::{Address, Migration, Options, Server, ServerChecks};
 
 use crate::cli::{Endpoint, MigrationArgs};
 use crate::commands::get::write_stdout;
+use crate::endpoint::secret;
 use crate::http_client::{HttpClient, record_change};
 
 const STATUS_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(10);
@@ -31,7 +32,7 @@ pub(crate) fn run(
     endpoint: &Endpoint,
 ) -> anyhow::Result<()> {
     let address = Address {
-        password: variable("GRAMME_REDIS_PASSWORD"),
+        password: redis_password(),
         ca_files: args.redis_cacert.iter().cloned().collect(),
         ..Address::new(url)
     };
@@ -70,7 +71,7 @@ pub(crate) fn run(
 /// Returns the Redis URLs of the cluster's reachable nodes, with the credentials of the other commands.
 fn cluster_address(args: &MigrationArgs, endpoint: &Endpoint) -> anyhow::Result<Address> {
     let mut urls = args.via.clone();
-    let password = variable("GRAMME_SECRET");
+    let password = secret()?;
     if urls.is_empty() {
         urls = advertised_urls(&HttpClient::new(endpoint, STATUS_TIMEOUT)?)?;
         // Without TLS, any process could be listening at an advertised address, especially a loopback address.
@@ -115,6 +116,9 @@ fn advertised_urls(client: &HttpClient) -> anyhow::Result<Vec<String>> {
     Ok(urls)
 }
 
-fn variable(name: &str) -> Option<String> {
-    std::env::var(name).ok().filter(|value| !value.is_empty())
+/// Returns the password of the Redis server. It may start or end with spaces, but not with the remains of a text file.
+fn redis_password() -> Option<String> {
+    let value = std::env::var("GRAMME_REDIS_PASSWORD").ok()?;
+    let password = value.trim_matches(['\u{feff}', '\r', '\n']);
+    (!password.is_empty()).then(|| password.to_owned())
 }

@@ -1,7 +1,5 @@
 //! `gramme user`: adds, lists and removes users.
 
-use std::fs::File;
-use std::io::Read;
 use std::ops::RangeInclusive;
 use std::path::Path;
 use std::time::Duration;
@@ -114,12 +112,10 @@ fn find<'a>(list: &'a UsersResponse, name: &str, must_exist: bool) -> anyhow::Re
 
 /// Reads a secret from a file, or from standard input if `path` is `-`.
 fn read_secret(path: &Path) -> anyhow::Result<String> {
-    let mut text = String::new();
     let name = path.display();
-    let file = File::open(if path == "-" { Path::new("/dev/stdin") } else { path });
-    let read = file.and_then(|file| file.take(4 * *SECRET_LENGTHS.end() as u64).read_to_string(&mut text));
-    read.map_err(|error| exit_error(USAGE, format!("cannot read {name}: {error}")))?;
-    let secret = text.trim();
+    let text = gramme_text::read_file(if path == "-" { Path::new("/dev/stdin") } else { path })
+        .map_err(|error| exit_error(USAGE, format!("cannot read {name}: {error}")))?;
+    let secret = gramme_text::trim(&text);
     if SECRET_LENGTHS.contains(&secret.len()) && secret.bytes().all(|byte| byte.is_ascii_graphic()) {
         return Ok(secret.to_owned());
     }

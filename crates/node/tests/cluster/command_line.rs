@@ -303,6 +303,33 @@ fn overdue_backup_is_reported(dev: &TestCluster) -> anyhow::Result<()> {
 }
 
 #[test]
+fn credentials_saved_on_windows_are_accepted() -> anyhow::Result<()> {
+    supervise!();
+    let cluster = TestCluster::start(1)?;
+    let save = |name: &str, text: &str| -> anyhow::Result<String> {
+        let text = format!("\u{feff}{text}\n").replace('\n', "\r\n");
+        let path = cluster.state.path().join(name);
+        std::fs::write(&path, Vec::from_iter(text.encode_utf16().flat_map(u16::to_le_bytes)))?;
+        Ok(path.display().to_string())
+    };
+    let secret = "0123456789abcdef".repeat(3);
+    cluster
+        .admin(0, &["user", "add", "ann", "--role", "admin", "--secret-file", &save("secret", &secret)?])?;
+    let ca = save("ca.pem", &std::fs::read_to_string(cluster.ca_file())?)?;
+    let layout = save("layout.toml", "replicas = 1\n[members]\nn1 = {}")?;
+    let apply = |secret: &str| {
+        let mut command = cluster.command();
+        command.args(["plan", "apply", &layout, "--dry-run", "--cacert", &ca]).env("GRAMME_SECRET", secret);
+        command.env("GRAMME_ENDPOINT", format!("{}\r", cluster.address(0))).output()
+    };
+    let output = apply(&format!("\u{feff}{secret}\r"))?;
+    ensure!(output.status.success(), "{output:?}");
+    let output = apply("two\nlines")?;
+    ensure!(String::from_utf8_lossy(&output.stderr).contains("GRAMME_SECRET must"), "{output:?}");
+    Ok(())
+}
+
+#[test]
 fn exit_codes_report_unreachable_nodes() -> anyhow::Result<()> {
     supervise!();
     let mut cluster = TestCluster::start(3)?;

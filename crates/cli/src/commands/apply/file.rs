@@ -17,7 +17,7 @@ use serde::Deserialize;
 
 use super::defaults::Defaults;
 
-const MAX_FILE_BYTES: u64 = 1 << 20;
+const MAX_FILE_BYTES: usize = 1 << 20;
 const QUOTE_HINT: &str = r#" (put a name with dots in quotes: "n1.example.com" = {})"#;
 
 /// The desired members, replication factor and default quorums.
@@ -54,9 +54,7 @@ impl LayoutFile {
         let read = || {
             let input: Box<dyn Read> =
                 if path == Path::new("-") { Box::new(io::stdin()) } else { Box::new(File::open(path)?) };
-            let text = io::read_to_string(input.take(MAX_FILE_BYTES + 1))?;
-            ensure!(text.len() as u64 <= MAX_FILE_BYTES, "the file is larger than 1 MiB");
-            Self::parse(&text)
+            Self::parse(&gramme_text::read(input, MAX_FILE_BYTES)?)
         };
         read()
             .map_err(|error| exit_error(USAGE, format!("{}: {error:#}; nothing was changed", path.display())))

@@ -196,7 +196,12 @@ async fn measure(args: &BenchArgs, cluster: &Target, bucket: String) -> anyhow::
     let prefix = args.prefix.clone().unwrap_or_else(|| format!("{:016x}", rand::random::<u64>()));
     let prefix = Arc::from(prefix);
     let http_addresses = http_client(cluster.nodes.clone(), args.cacert.clone())?.addresses().to_vec();
-    let tls = args.cacert.as_ref().map(std::fs::read).transpose()?;
+    let tls = args
+        .cacert
+        .as_deref()
+        .map(gramme_config::certificates::read_file)
+        .transpose()?
+        .map(String::into_bytes);
     let tls = tls.as_deref().map(gramme_transport::raw::TlsClient::from_pem).transpose()?;
     let common = SharedConfig { http_addresses, tls, clients, bucket, prefix, value_size: args.value_size };
     let mut workers = Vec::new();

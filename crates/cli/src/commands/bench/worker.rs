@@ -159,7 +159,7 @@ async fn send(
     sender: &mut http1::SendRequest<Full<Bytes>>,
     mut request: Request<Full<Bytes>>,
 ) -> anyhow::Result<Response<Bytes>> {
-    if let Ok(secret) = std::env::var("GRAMME_SECRET") {
+    if let Some(secret) = crate::endpoint::secret()? {
         request.headers_mut().insert(header::AUTHORIZATION, format!("Bearer {secret}").parse()?);
     }
     sender.ready().await?;
