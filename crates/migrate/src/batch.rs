@@ -20,8 +20,13 @@ const READ_BUDGET_BYTES: usize = 1 << 20;
 const UNKNOWN_SIZE_BYTES: usize = 16 << 10;
 /// Upper bounds on Redis' memory use: the bytes for each byte of data, and the extra bytes for each element or key.
 const REDIS_OVERHEAD: (usize, usize) = (4, 256);
+/// The number of times that a hash is read if it keeps losing fields.
+const MAX_HASH_READS: usize = 10;
+/// The reply of `HPTTL` for a field that exists and does not expire.
+const NO_EXPIRY: Value = Value::Int(-1);
 
 /// A key that exists and has a supported type.
+#[derive(Clone, Copy)]
 struct Candidate {
     /// The position of the key in its batch.
     at: usize,
@@ -86,11 +91,26 @@ impl<'a> Copier<'a> {
             let (now, later) = rest.split_at(fitting.count().max(1));
             let large_key = &self.migration.large_key;
             let _turn = (now[0].bytes > READ_BUDGET_BYTES).then(|| large_key.lock());
-            let mut values = self.read_values(batch, now)?;
-            self.check_field_expiry(batch, &values)?;
-            values.retain(|(at, _)| batch.outcomes[*at].is_none());
-            self.write(batch, &values)?;
+            self.copy_values(batch, now.to_vec())?;
             rest = later;
+        }
+        Ok(())
+    }
+
+    /// Reads and writes `keys`. Reads a hash again if it has lost a field before its expiry times were checked.
+    fn copy_values(&mut self, batch: &mut Batch<'_>, mut keys: Vec<Candidate>) -> Result<(), Failure> {
+        for _ in 0..MAX_HASH_READS {
+            let values = self.read_values(batch, &keys)?;
+            let values = self.check_field_expiry(batch, values)?;
+            self.write(batch, &values)?;
+            keys.retain(|key| batch.outcomes[key.at].is_none());
+            if keys.is_empty() {
+                break;
+            }
+        }
+        for key in keys {
+            let reason = "its fields kept expiring or being deleted while it was read";
+            batch.outcomes[key.at] = Some(Outcome::Skipped(reason.to_owned()));
         }
         Ok(())
     }
@@ -194,29 +214,34 @@ impl<'a> Copier<'a> {
         Ok(values)
     }
 
-    /// Skips the hashes in which a field has its own expiry time, because the copied field would never expire.
+    /// Returns the `values` that are known to have no field with its own expiry time, because a copied field would never expire.
+    ///
+    /// Skips a hash that has such a field. A hash remains unfinished if a field is missing, because it may just have expired.
     fn check_field_expiry(
         &mut self,
         batch: &mut Batch<'_>,
-        values: &[(usize, Contents)],
-    ) -> Result<(), Failure> {
+        values: Vec<(usize, Contents)>,
+    ) -> Result<Vec<(usize, Contents)>, Failure> {
         if !self.source.server.has_field_expiry {
-            return Ok(());
+            return Ok(values);
         }
-        let hashes = || values.iter().filter(|(_, contents)| contents.kind == Kind::Hash);
+        let (hashes, mut permanent): (Vec<_>, Vec<_>) =
+            values.into_iter().partition(|(_, contents)| contents.kind == Kind::Hash);
         let mut pipeline = Pipeline::new();
-        for (at, contents) in hashes() {
+        for (at, contents) in &hashes {
             let fields: Vec<_> = contents.items.iter().step_by(2).collect();
             pipeline.cmd("HPTTL").arg(&batch.names[*at]).arg("FIELDS").arg(fields.len()).arg(fields);
         }
-        for ((at, _), reply) in hashes().zip(self.source.send(batch.database, &pipeline)?) {
+        for ((at, contents), reply) in hashes.into_iter().zip(self.source.send(batch.database, &pipeline)?) {
             let Value::Array(ttls) = &reply else { return Err(self.source.unexpected(&reply)) };
-            if ttls.iter().filter_map(integer).any(|ttl| ttl >= 0) {
+            if ttls.len() == contents.items.len() / 2 && ttls.iter().all(|ttl| *ttl == NO_EXPIRY) {
+                permanent.push((at, contents));
+            } else if ttls.iter().filter_map(integer).any(|ttl| ttl >= 0) {
                 let reason = "a field has its own expiry time, but in Gramme only a whole key can expire";
-                batch.outcomes[*at] = Some(Outcome::Skipped(reason.to_owned()));
+                batch.outcomes[at] = Some(Outcome::Skipped(reason.to_owned()));
             }
         }
-        Ok(())
+        Ok(permanent)
     }
 
     fn write(&mut self, batch: &mut Batch<'_>, values: &[(usize, Contents)]) -> Result<(), Failure> {

@@ -16,7 +16,8 @@ const FLUSHES: &str = "flushall flushdb swapdb";
 const DELETES: &str = "del unlink";
 /// The other commands that change a key of a type that can be copied.
 const WRITES: &str = "append bitfield bitop copy decr decrby delex delifeq expire expireat geoadd geosearchstore getdel \
-    getex getset hdel hgetdel hincrby hincrbyfloat hmset hset hsetex hsetnx incr incrby incrbyfloat move mset msetex \
+    getex getset hdel hexpire hexpireat hgetdel hgetex hpersist hpexpire hpexpireat \
+    hincrby hincrbyfloat hmset hset hsetex hsetnx incr incrby incrbyfloat move mset msetex \
     msetnx persist pexpire pexpireat pfadd pfmerge psetex rename renamenx restore sadd sdiffstore set setbit setex setnx \
     setrange sinterstore smove spop srem sunionstore zadd zdiffstore zincrby zinterstore zmpop zpopmax zpopmin \
     bzmpop bzpopmax bzpopmin zrangestore zrem zremrangebylex zremrangebyrank zremrangebyscore zunionstore";

@@ -4,7 +4,7 @@
 //! copies keys from a real Redis server to Gramme and back.
 
 use std::io::Write;
-use std::net::TcpListener;
+use std::net::{TcpListener, TcpStream};
 use std::process::{Command, Stdio};
 use std::time::Instant;
 
@@ -286,6 +286,42 @@ fn export_fails_until_members_have_caught_up() -> anyhow::Result<()> {
         expect_exit(&mut export(), 0)?;
     }
     RawClient::connect(destination.redis(0))?.expect("DBSIZE", &format!(":{KEYS}|"))
+}
+
+#[test]
+fn import_omits_field_that_expires_while_hash_is_read() -> anyhow::Result<()> {
+    supervise!();
+    let cluster = TestCluster::builder(1).plaintext().start()?;
+    let listener = TcpListener::bind("127.0.0.1:0")?;
+    let url = format!("redis://{}", listener.local_addr()?);
+    std::thread::spawn(move || {
+        for stream in listener.incoming().map_while(Result::ok) {
+            std::thread::spawn(move || serve_expiring_field(stream));
+        }
+    });
+    expect_exit(&mut command(&cluster, &["import", "--from", &url]), 0)?;
+    RawClient::connect(cluster.redis(0))?.expect("HGETALL otp", "*2|$4|user|$1|7|")
+}
+
+/// Serves the hash `otp`, whose field `code` expires right after the first read.
+fn serve_expiring_field(mut stream: TcpStream) -> anyhow::Result<()> {
+    let mut parser = redis::Parser::new();
+    let mut next_read = "*2|*4|$4|code|$1|1|$4|user|$1|7|:-1|";
+    loop {
+        let words: Vec<String> = redis::from_redis_value(parser.parse_value(&mut stream)?)?;
+        let reply = match words.iter().map(String::as_str).collect::<Vec<_>>()[..] {
+            ["INFO", ..] => "$22|# Keyspace|db0:keys=1|",
+            ["TIME"] => "*2|$10|1800000000|$1|0|",
+            ["SCAN", ..] => "*2|$1|0|*1|$3|otp|",
+            ["TYPE", _] => "+hash|",
+            ["HLEN" | "MEMORY", ..] => ":2|",
+            ["EXEC"] => std::mem::replace(&mut next_read, "*2|*2|$4|user|$1|7|:-1|"),
+            ["HPTTL", .., "code", "user"] => "*2|:-2|:-1|",
+            ["HPTTL", ..] => "*1|:-1|",
+            _ => "+OK|",
+        };
+        stream.write_all(reply.replace('|', "\r\n").as_bytes())?;
+    }
 }
 
 /// Starts a server without keys, and returns its URL. Its first `INFO all` has the fields `before`, and later ones `after`.
