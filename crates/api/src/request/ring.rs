@@ -290,7 +290,10 @@ pub enum PlanError {
     )]
     LayoutChanged,
     /// This node is waiting for the outcome of an earlier commit of layout changes.
-    #[error("this node is committing another change; try again when it has finished")]
+    #[error(
+        "this node is committing a plan, which can no longer be changed or aborted; this request changed nothing. Try \
+         again when the commit has finished"
+    )]
     Busy,
 }
 

@@ -68,6 +68,12 @@ impl PlanManager {
         command: PlanCommand,
     ) -> Option<LayoutDelta> {
         let result = match command {
+            // The commit could still succeed, and the response would then be wrong.
+            PlanCommand::Stage(_) | PlanCommand::Discard | PlanCommand::DiscardIf(_)
+                if self.pending.is_some() =>
+            {
+                Err(PlanError::Busy)
+            }
             PlanCommand::Stage(changes) => self.stage(local, changes),
             PlanCommand::Show => self.staged(local).map(|staged| staged.view.clone()),
             PlanCommand::CommitIf(id) | PlanCommand::DiscardIf(id)

@@ -48,6 +48,25 @@ fn conditional_commands_reject_changed_plan() {
     assert_eq!(run(&mut harness, PlanCommand::Show), Err(PlanError::Empty));
 }
 
+/// A commit that is in progress can succeed, whatever happens to the staged plan.
+#[test]
+fn plan_cannot_be_aborted_or_changed_during_its_commit() {
+    let mut harness = harness(3);
+    harness.connect();
+    let staged = stage(&mut harness, PlanChange::Zone(B, "x".to_owned())).expect("the plan is valid");
+    let request = ClientRequest::Plan(PlanCommand::Commit);
+    harness.step(Input::Client { request_id: ClientRequestId(2), request });
+    assert!(harness.replies.is_empty(), "no peer has voted");
+    for command in [
+        PlanCommand::Discard,
+        PlanCommand::DiscardIf(staged.id()),
+        PlanCommand::Stage(vec![PlanChange::Zone(B, String::new())]),
+    ] {
+        assert_eq!(run(&mut harness, command), Err(PlanError::Busy));
+    }
+    assert_eq!(run(&mut harness, PlanCommand::Show), Ok(staged));
+}
+
 #[test]
 fn plan_id_depends_on_outcome_but_not_on_progress() {
     let view = stage(&mut harness(3), PlanChange::Weight(B, 2)).expect("the plan is valid");
