@@ -58,7 +58,8 @@ const POSITION_INTERVAL_BYTES: u64 = 4 << 20;
 const PACE_BYTES_PER_SECOND: u64 = 1 << 20;
 /// The time by which a pass may be ahead of its pace, in microseconds. A small store is read without a pause.
 const MAX_LEAD_US: u64 = 16_000_000;
-/// A pass does not pause after a partition in which at least one in this many bytes is garbage.
+/// A pass does not pause after a partition in which at least one in this many bytes is garbage, or less on a disk that is
+/// nearly full.
 const BYTES_PER_GARBAGE_BYTE: u64 = 8;
 
 /// The interval between checks for scrub and tombstone GC work, in milliseconds.
@@ -526,7 +527,7 @@ impl ScrubCursor {
 
     /// Returns the time that the pace of a pass allots to the rows that were read, in microseconds.
     fn paced_duration_us(&self, cx: &StepContext) -> u64 {
-        if self.garbage_bytes * BYTES_PER_GARBAGE_BYTE >= self.bytes {
+        if (self.garbage_bytes * BYTES_PER_GARBAGE_BYTE).saturating_mul(cx.gc_urgency().get()) >= self.bytes {
             return 0;
         }
         let bytes = self.bytes + self.rows * ROW_COST_BYTES;
@@ -566,10 +567,15 @@ impl ScrubCursor {
         let key_count =
             |store: &ShardStore, leaf| store.leaf(hashed_key.partition, leaf).map(|leaf| leaf.count);
         let before = key_count(local.store, self.leaf);
-        let newest = is_newest.then_some(stored);
         let pending = self.remaining.pending();
-        let is_collected =
-            local.collect_scanned(hashed_key, object, newest, self.slowest_clock_ms, &mut self.remaining);
+        let is_collected = local.collect_scanned(
+            hashed_key,
+            object,
+            stored,
+            is_newest,
+            self.slowest_clock_ms,
+            &mut self.remaining,
+        );
         if is_collected || self.remaining.pending() > pending {
             self.garbage_bytes += stored.len() as u64;
         }

@@ -278,6 +278,7 @@ impl GlobalStep<'_> {
             }
             Input::PeerDown(peer) => self.on_peer_down(peer),
             Input::DiskPressure(room) => self.for_each_shard(|_, shard| shard.cx.set_disk_pressure(room)),
+            Input::GcUrgency(urgency) => self.for_each_shard(|_, shard| shard.cx.set_gc_urgency(urgency)),
             Input::HostStatus(machine) => self.for_each_shard(|_, shard| shard.cx.host = machine.clone()),
             Input::SpareMemory { bytes } => self.for_each_shard(|_, shard| {
                 shard.cx.spare_memory_bytes = bytes >> shard.cx.shard_range.depth;

@@ -139,6 +139,7 @@ impl Shard {
             | Input::PeerSuspect(_)
             | Input::PeerDown(_)
             | Input::DiskPressure(_)
+            | Input::GcUrgency(_)
             | Input::HostStatus(_)
             | Input::SpareMemory { .. }
             | Input::Stop

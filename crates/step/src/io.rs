@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::hash::Hash;
+use std::num::NonZeroU64;
 
 use bytes::Bytes;
 use gramme_api::Users;
@@ -131,6 +132,8 @@ pub enum Input {
     CommitFailed,
     /// The level of free disk space has changed.
     DiskPressure(DiskPressure),
+    /// The factor has changed by which garbage must be collected earlier than usual, because the disk is filling up.
+    GcUrgency(NonZeroU64),
     /// The status of the host machine has changed. It is only reported to operators.
     HostStatus(HostStatus),
     /// The memory that the object caches may use in addition to their limit has changed.

@@ -2,6 +2,7 @@
 //! commit tracker and the current step's effects.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::num::NonZeroU64;
 use std::sync::Arc;
 
 use gramme_admission::AdaptiveThrottle;
@@ -69,6 +70,8 @@ pub struct StepContext {
     pub batch_version: ClusterVersion,
     /// The current level of free disk space.
     pub disk_pressure: DiskPressure,
+    /// The latest [`Input::GcUrgency`].
+    gc_urgency: NonZeroU64,
     pub host: HostStatus,
     /// This shard's share of the latest [`Input::SpareMemory`].
     pub spare_memory_bytes: u64,
@@ -165,6 +168,7 @@ impl StepContext {
             timers: Timers::default(),
             commits: CommitTracker::default(),
             disk_pressure: DiskPressure::Normal,
+            gc_urgency: NonZeroU64::MIN,
             recovery_bytes: 0,
             host: HostStatus::default(),
             spare_memory_bytes: 0,
@@ -338,6 +342,16 @@ impl StepContext {
     /// Returns `true` if there is enough free disk space to replace a key's stored state `old` with `new`.
     pub fn has_disk_space_to_replace(&self, old: &Object, new: &Object) -> bool {
         self.disk_pressure == DiskPressure::Normal || self.has_disk_space_for(SpaceUse::of(old, new))
+    }
+
+    /// Returns the factor by which garbage must be collected earlier than usual. It is unlimited while writes are rejected.
+    pub fn gc_urgency(&self) -> NonZeroU64 {
+        if self.disk_pressure == DiskPressure::Normal { self.gc_urgency } else { NonZeroU64::MAX }
+    }
+
+    /// Records an [`Input::GcUrgency`].
+    pub const fn set_gc_urgency(&mut self, urgency: NonZeroU64) {
+        self.gc_urgency = urgency;
     }
 
     /// Records a change of the level of free disk space.

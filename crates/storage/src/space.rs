@@ -9,6 +9,8 @@
 //! - New data is rejected while compactions still fit, and overwrites while the copy of a table still fits. The rest of
 //!   the space is left for deletes.
 
+use std::num::NonZeroU64;
+
 use gramme_engine::{Allowance, Usage};
 
 use crate::events::DiskPressure;
@@ -108,6 +110,13 @@ impl SpacePolicy {
         } else {
             DiskPressure::Normal
         }
+    }
+
+    /// Returns the result of [`Store::gc_urgency`](crate::Store::gc_urgency).
+    pub(crate) fn gc_urgency(&self, sizes: &Sizes) -> NonZeroU64 {
+        let for_new_data = spare(sizes).saturating_sub(self.working_space(sizes));
+        let ratio = ((sizes.engine.bytes + sizes.buffered) / 4).div_ceil(for_new_data.max(1));
+        NonZeroU64::new(ratio.next_power_of_two()).unwrap_or(NonZeroU64::MIN)
     }
 
     /// Returns the space that the engine needs to absorb overwrites indefinitely: a compaction, and the garbage that

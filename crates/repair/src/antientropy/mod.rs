@@ -893,7 +893,7 @@ impl AntiEntropy {
         if !self.peers.values().any(|peer| peer.reports.is_due(now)) {
             return;
         }
-        let partitions = local.store.gc_report_partitions(local.cluster.clock.now_ms(local.cx.now));
+        let partitions = local.store.gc_report_partitions(local.cx, local.cluster.clock.now_ms(local.cx.now));
         for (id, peer) in self.peers.iter_mut().filter(|(_, peer)| peer.reports.is_due(now)) {
             peer.reports.send(local, *id, &partitions);
         }

@@ -1,6 +1,7 @@
 //! Tests that garbage collection keeps up with writes, and reports its backlog.
 
 use std::collections::BTreeMap;
+use std::num::NonZeroU64;
 
 use gramme_admission::ThrottleConfig;
 use gramme_api::LWW_TYPE;
@@ -26,6 +27,11 @@ struct Writer {
 impl Writer {
     /// Delivers a value that expires in a second if `expires` is set, and otherwise a tombstone.
     fn write(&mut self, harness: &mut Harness, key: Key, expires: bool) {
+        self.write_value(harness, key, expires.then_some(b"v"), expires.then_some(1_000));
+    }
+
+    /// Delivers a value that expires after `ttl_ms`, or a tombstone if it has no `body`.
+    fn write_value(&mut self, harness: &mut Harness, key: Key, body: Option<&[u8]>, ttl_ms: Option<u64>) {
         let partition = harness.partition_of(&key);
         let now = (WALL_CLOCK_US + harness.now) / 1_000 - self.delay_ms;
         let counter = self.counters.entry(partition).or_default();
@@ -33,8 +39,8 @@ impl Writer {
         let sibling = Sibling {
             timestamp: Timestamp::from_millis(now),
             write_id: 1,
-            expires_at_ms: expires.then_some(now + 1_000),
-            content: expires.then(|| Content::from_body(b"v")),
+            expires_at_ms: ttl_ms.map(|ttl_ms| now + ttl_ms),
+            content: body.map(Content::from_body),
             origin: None,
             strict: None,
         };
@@ -102,6 +108,53 @@ fn collection_keeps_up_despite_throttle_and_stalled_anti_entropy() {
             let stats = harness.replica.stats();
             assert_eq!((stats.keys, stats.gc_keys_pending), (0, 0), "{bucket_type}, expires {expires}");
         }
+    }
+}
+
+/// Returns a key in the one Merkle leaf that [`with_large_leaf`] fills.
+fn key_in_large_leaf(name: &str) -> Key {
+    Key::new(GROUPED_TYPE, "b", format!("g/{name}")).expect("valid parts")
+}
+
+/// Returns a node with so many small values in one Merkle leaf that a few dead rows wait for about an hour.
+fn with_large_leaf(writer: &mut Writer) -> Harness {
+    let mut harness = harness_with_daily_scrub();
+    harness.connect();
+    // The first scrub ends.
+    writer.drive(&mut harness, 5 * SECOND, &[B, C]);
+    for number in 0..480 {
+        writer.write_value(&mut harness, key_in_large_leaf(&number.to_string()), Some(b"v"), None);
+    }
+    harness
+}
+
+#[test]
+fn few_large_values_among_many_small_ones_are_purged_when_they_expire() {
+    let mut writer = Writer::default();
+    let mut harness = with_large_leaf(&mut writer);
+    // The sweep for the first value has to schedule the one for the second.
+    for (name, ttl_ms) in [("first", 1_000), ("second", 61_000)] {
+        writer.write_value(&mut harness, key_in_large_leaf(name), Some(&[7; 15_000]), Some(ttl_ms));
+    }
+    for expired in [1, 2] {
+        writer.drive(&mut harness, 50 * SECOND, &[B, C]);
+        assert_eq!(harness.replica.stats().values_expired, expired);
+    }
+}
+
+#[test]
+fn little_garbage_waits_only_while_disk_has_space() {
+    for input in
+        [Input::DiskPressure(DiskPressure::Low), Input::GcUrgency(NonZeroU64::new(64).expect("not zero"))]
+    {
+        let mut writer = Writer::default();
+        let mut harness = with_large_leaf(&mut writer);
+        writer.write(&mut harness, key_in_large_leaf("dead"), true);
+        writer.drive(&mut harness, 100 * SECOND, &[B, C]);
+        assert_eq!(harness.replica.stats().values_expired, 0);
+        harness.step(input);
+        writer.drive(&mut harness, 15 * SECOND, &[B, C]);
+        assert_eq!(harness.replica.stats().values_expired, 1);
     }
 }
 

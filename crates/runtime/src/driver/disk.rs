@@ -6,6 +6,7 @@
 //! batches are still being built.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::num::NonZeroU64;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
@@ -289,6 +290,10 @@ impl Disk {
 
     pub(crate) fn checkpoint(&self) {
         self.store.checkpoint();
+    }
+
+    pub(crate) fn gc_urgency(&self) -> NonZeroU64 {
+        self.store.gc_urgency()
     }
 
     pub(crate) fn disk_pressure(&self) -> DiskPressure {

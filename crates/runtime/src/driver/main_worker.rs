@@ -2,6 +2,7 @@
 //! host status.
 
 use std::collections::BTreeMap;
+use std::num::NonZeroU64;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -106,6 +107,7 @@ pub(super) struct MainWorker {
     /// The error to exit with if the cluster has a version that this node does not support.
     pub(super) too_old: Option<NodeTooOld>,
     pub(super) disk_pressure: DiskPressure,
+    pub(super) gc_urgency: NonZeroU64,
     pub(super) host_status: HostStatus,
     pub(super) spare_memory_bytes: u64,
     /// Whether some partitions were recovering at the last check, tracked so that only changes are logged.
@@ -255,6 +257,10 @@ impl MainWorker {
                 }
             }
             self.worker.push_global_input(Input::DiskPressure(disk_pressure));
+        }
+        let gc_urgency = self.worker.disk.gc_urgency();
+        if std::mem::replace(&mut self.gc_urgency, gc_urgency) != gc_urgency {
+            self.worker.push_global_input(Input::GcUrgency(gc_urgency));
         }
         let stats = self.worker.disk.stats();
         let host_status = HostStatus {

@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
+use std::num::NonZeroU64;
 use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::{Duration, SystemTime};
@@ -329,6 +330,7 @@ impl MainWorker {
             removed: None,
             too_old: None,
             disk_pressure: DiskPressure::Normal,
+            gc_urgency: NonZeroU64::MIN,
             host_status: HostStatus::default(),
             spare_memory_bytes: 0,
             is_recovering: false,

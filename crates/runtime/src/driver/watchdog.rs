@@ -54,7 +54,10 @@ impl StepLabel {
             Input::IndexRead { .. } | Input::Candidate(_) | Input::Verdict(_) => ("index", ""),
             Input::ScriptsFinished(_) => ("scripts-finished", ""),
             Input::Committed { .. } | Input::CommitFailed => ("committed", ""),
-            Input::DiskPressure(_) | Input::HostStatus(_) | Input::SpareMemory { .. } => ("host status", ""),
+            Input::DiskPressure(_)
+            | Input::GcUrgency(_)
+            | Input::HostStatus(_)
+            | Input::SpareMemory { .. } => ("host status", ""),
             Input::Stop => ("stop", ""),
             Input::Timer => ("timer", ""),
             Input::Flush => ("flush", ""),

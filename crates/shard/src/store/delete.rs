@@ -275,12 +275,14 @@ impl ShardStore {
 
     /// Returns the partitions for which tombstone GC needs current reports from the other owners at `now`
     /// (Unix time in milliseconds), in ascending order.
-    pub fn gc_report_partitions(&self, now: u64) -> Vec<PartitionId> {
+    pub fn gc_report_partitions(&self, cx: &StepContext, now: u64) -> Vec<PartitionId> {
         let soon = now.saturating_add(REPORT_LEAD_MS);
         let all = self.gc.partitions.iter();
-        all.filter(|(_, state)| state.schedule.is_due(soon) || state.schedule.blocked().next().is_some())
-            .map(|(id, _)| *id)
-            .collect()
+        all.filter(|(_, state)| {
+            state.schedule.is_due(soon, cx.gc_urgency()) || state.schedule.blocked().next().is_some()
+        })
+        .map(|(id, _)| *id)
+        .collect()
     }
 
     /// Returns the owners that are blocking tombstone GC of a key.

@@ -235,7 +235,7 @@ impl PartitionGc {
                 backlog_due(limits, partition, due_ms, now, owned.total_scan_cost()).max(now)
             }
         };
-        self.schedule.unblock(is_met, |leaf| owned.scan_cost(leaf), due);
+        self.schedule.unblock(is_met, owned, due);
         let blocked = self.schedule.blocked().map(|blocked| blocked.since_ms);
         self.blocked_since_ms = blocked.chain(self.schedule.awaits_rewrite_since()).min();
     }

@@ -24,8 +24,16 @@
 //! The load that creates garbage also lowers the background rate limit, so sweeps are not throttled. Instead,
 //! their cost is proportional to the write rate. A leaf of `n` rows starts with a *debt* of `n / 8`. Each
 //! write that leaves present or future garbage repays one unit, and each remaining unit postpones the sweep by
-//! a minute. A leaf is also swept once an eighth of the rows that the last scan kept are due. Large rows count
-//! as several rows. Rows that wait for another owner are not due until that owner's report arrives.
+//! a minute. A leaf is also swept once an eighth of the rows that the last scan kept are due. Rows that wait for another
+//! owner are not due until that owner's report arrives.
+//!
+//! # Garbage is bounded in bytes too
+//!
+//! Disks fill in bytes, and a few large rows can outweigh many small ones. A row therefore repays as much as the average
+//! rows that have its size together, and a leaf is also swept once an eighth of the bytes that the last scan kept are due.
+//!
+//! An eighth is too much for a disk that is nearly full. Debts are therefore divided by the *urgency*, which doubles
+//! whenever the space for new data halves. By the time that the node rejects writes, no due row waits.
 //!
 //! # A backlog is spread over time too
 //!
@@ -46,18 +54,21 @@
 //!
 //! - In a last-write-wins or Redis bucket, a dead row stays for 45 to 65 s, so a node stores about `55 w` of
 //!   them: 110,000 at 2,000 per second. In other buckets, it stays for at most 22 s. Among many live rows,
-//!   garbage also accumulates until it is about an eighth of its leaf.
+//!   garbage also accumulates until it is about an eighth of its leaf, in rows or in bytes.
 //! - If most rows are garbage, each is read about three times, by sequential scans. Otherwise a write causes
 //!   about eight row reads. Debt that is repaid by waiting adds at most eight reads per leaf and minute.
 //! - A sweep that is late finds more garbage in the same leaves, so the cost per key falls as the backlog
 //!   grows. Only the disk and the CPU limit the rate.
 
 use std::collections::BTreeMap;
+use std::num::NonZeroU64;
 
 use gramme_base::planted;
 use gramme_ring::PartitionId;
 use gramme_step::Limits;
 use gramme_vclock::Context;
+
+use super::Partition;
 
 /// The time in which all owners normally learn that no older write can still arrive, in milliseconds. This is
 /// the 30 s that `ClusterState::stable_before` subtracts, plus the age of heartbeats and reports.
@@ -65,7 +76,7 @@ const LWW_GC_DELAY_MS: u64 = 45_000;
 /// The time in which the clocks of all owners normally pass an expiry time, in milliseconds.
 const PURGE_DELAY_MS: u64 = 2_000;
 
-/// The number of row reads that one write pays for.
+/// The number of row reads that one write pays for, and the size of a leaf divided by the garbage that it may keep.
 const ROWS_PER_WRITE: u64 = 8;
 /// The time by which each unit of a leaf's debt postpones its sweep, in milliseconds.
 const DELAY_PER_DEBT_MS: u64 = 60_000;
@@ -154,6 +165,15 @@ pub(super) struct Blocked {
     /// The earliest `changed_ms` of the rows whose expired CRDT value can be purged if an owner is low on disk
     /// space.
     pub(super) expired_ms: Option<u64>,
+    /// The total size of the rows.
+    pub(super) bytes: u64,
+}
+
+/// A scanned row that becomes garbage at `due_ms`, as Unix time in milliseconds.
+#[derive(Clone, Copy, Debug)]
+struct DueRow {
+    due_ms: u64,
+    bytes: u64,
 }
 
 /// The strict keys of a leaf that their proposer must rewrite before they can be collected. Times are Unix times
@@ -171,12 +191,12 @@ struct AwaitedRewrites {
 /// collection.
 #[derive(Debug, Default)]
 pub struct RemainingRows {
-    pub(super) rows: u64,
+    rows: u64,
+    bytes: u64,
     /// The number of rows that are waiting for tombstone GC.
     pub(super) pending: u64,
-    /// The due time of each row that has one.
-    pub(super) due: Vec<u64>,
-    pub(super) blocked: Option<Blocked>,
+    due: Vec<DueRow>,
+    blocked: Option<Blocked>,
     /// For each strict key that waits for a rewrite, the time at which that was due.
     pub(super) rewrites: Vec<u64>,
 }
@@ -187,12 +207,38 @@ impl RemainingRows {
         self.pending
     }
 
+    /// Records a row of `bytes` bytes that stays in the leaf.
+    pub(super) const fn add(&mut self, bytes: u64) {
+        self.rows += 1;
+        self.bytes += bytes;
+    }
+
+    /// Records that a row of `bytes` bytes must be scanned again at `due_ms`, if that is set.
+    pub(super) fn add_due(&mut self, due_ms: Option<u64>, bytes: u64) {
+        self.due.extend(due_ms.map(|due_ms| DueRow { due_ms, bytes }));
+    }
+
+    /// Returns the time at which the first row is due, and the time at which an eighth of the rows or bytes are.
+    fn due_times(&mut self) -> (u64, u64) {
+        self.due.sort_unstable_by_key(|row| row.due_ms);
+        let first_ms = self.due.first().map_or(NEVER, |row| row.due_ms);
+        let mut bytes = 0;
+        for (rows, row) in (1..).zip(&self.due) {
+            bytes += row.bytes;
+            if rows > self.rows / ROWS_PER_WRITE || bytes > self.bytes / ROWS_PER_WRITE {
+                return (first_ms, row.due_ms);
+            }
+        }
+        (first_ms, NEVER)
+    }
+
     /// Records a row that is due but cannot be collected yet.
     pub(super) fn add_blocked(&mut self, row: Blocked) {
         let since_ms = self.blocked.as_ref().map_or(row.since_ms, |other| other.since_ms.min(row.since_ms));
         let expired_ms = self.blocked.iter().filter_map(|other| other.expired_ms).chain(row.expired_ms).min();
+        let bytes = row.bytes + self.blocked.as_ref().map_or(0, |other| other.bytes);
         let newest = self.blocked.take().filter(|other| other.changed_ms > row.changed_ms).unwrap_or(row);
-        self.blocked = Some(Blocked { since_ms, expired_ms, ..newest });
+        self.blocked = Some(Blocked { since_ms, expired_ms, bytes, ..newest });
     }
 }
 
@@ -202,7 +248,9 @@ struct LeafEntry {
     first_ms: u64,
     /// The time at which the leaf is swept regardless of its debt.
     latest_ms: u64,
+    /// The initial debt, and the part of it that was repaid.
     debt: u64,
+    repaid: u64,
     /// The number of rows that are waiting for tombstone GC. Writes during a scan can make it inexact until
     /// the next scan.
     pending: u64,
@@ -212,20 +260,29 @@ struct LeafEntry {
 }
 
 impl LeafEntry {
-    const IDLE: Self =
-        Self { first_ms: NEVER, latest_ms: NEVER, debt: 0, pending: 0, blocked: None, rewrites: None };
+    const IDLE: Self = Self {
+        first_ms: NEVER,
+        latest_ms: NEVER,
+        debt: 0,
+        repaid: 0,
+        pending: 0,
+        blocked: None,
+        rewrites: None,
+    };
 
-    fn due_ms(&self) -> u64 {
-        self.first_ms.saturating_add(self.debt.saturating_mul(DELAY_PER_DEBT_MS)).min(self.latest_ms)
+    fn due_ms(&self, urgency: NonZeroU64) -> u64 {
+        let debt = (self.debt / urgency).saturating_sub(self.repaid);
+        self.first_ms.saturating_add(debt.saturating_mul(DELAY_PER_DEBT_MS)).min(self.latest_ms)
     }
 
     fn schedule(&mut self, due_ms: u64, leaf_cost: u64, payment: u64) {
         if self.first_ms == NEVER {
             self.debt = leaf_cost / ROWS_PER_WRITE;
+            self.repaid = 0;
         }
         // An earlier time is kept, because its row may have been written while the leaf was being scanned.
         self.first_ms = self.first_ms.min(due_ms);
-        self.debt = self.debt.saturating_sub(payment);
+        self.repaid = self.repaid.saturating_add(payment);
     }
 }
 
@@ -255,8 +312,8 @@ impl GcSchedule {
     }
 
     /// Returns `true` if a leaf must be swept by `millis`.
-    pub(super) fn is_due(&self, millis: u64) -> bool {
-        self.leaves.values().any(|entry| entry.due_ms() <= millis)
+    pub(super) fn is_due(&self, millis: u64, urgency: NonZeroU64) -> bool {
+        self.leaves.values().any(|entry| entry.due_ms(urgency) <= millis)
     }
 
     /// Records that a row of `leaf` is due at `due_ms`, and repays `payment` units of the leaf's debt.
@@ -329,12 +386,13 @@ impl GcSchedule {
     pub(super) fn unblock(
         &mut self,
         is_met: impl Fn(&Blocked) -> bool,
-        cost: impl Fn(u32) -> u64,
+        owned: &Partition,
         due: impl Fn(&Blocked) -> u64,
     ) {
         for (leaf, entry) in &mut self.leaves {
             if let Some(blocked) = entry.blocked.take_if(|blocked| is_met(blocked)) {
-                entry.schedule(due(&blocked), cost(*leaf), entry.pending);
+                let payment = entry.pending.max(owned.average_cost(blocked.bytes));
+                entry.schedule(due(&blocked), owned.scan_cost(*leaf), payment);
             }
         }
     }
@@ -342,9 +400,18 @@ impl GcSchedule {
     /// Removes from the schedule and returns the next range of due leaves that starts at `from` or later.
     ///
     /// The range may include small leaves that are not due.
-    pub(super) fn take_due(&mut self, from: u32, now: u64, cost: impl Fn(u32) -> u64) -> Option<(u32, u32)> {
-        let mut due =
-            self.leaves.range(from..).filter(|(_, entry)| entry.due_ms() <= now).map(|(leaf, _)| *leaf);
+    pub(super) fn take_due(
+        &mut self,
+        from: u32,
+        now: u64,
+        urgency: NonZeroU64,
+        cost: impl Fn(u32) -> u64,
+    ) -> Option<(u32, u32)> {
+        let mut due = self
+            .leaves
+            .range(from..)
+            .filter(|(_, entry)| entry.due_ms(urgency) <= now)
+            .map(|(leaf, _)| *leaf);
         let first = due.next()?;
         let mut last = first;
         let mut total = cost(first);
@@ -364,8 +431,9 @@ impl GcSchedule {
     }
 
     /// Schedules the next sweep of a leaf that has been scanned completely.
-    pub(super) fn on_scanned(&mut self, leaf: u32, remaining: RemainingRows, leaf_cost: u64, now: u64) {
-        let RemainingRows { rows, pending, mut due, blocked, rewrites } = remaining;
+    pub(super) fn on_scanned(&mut self, leaf: u32, mut remaining: RemainingRows, leaf_cost: u64, now: u64) {
+        let (first_ms, latest_ms) = remaining.due_times();
+        let RemainingRows { pending, blocked, rewrites, .. } = remaining;
         let mut entry = self.leaves.remove(&leaf).unwrap_or(LeafEntry::IDLE);
         self.pending = self.pending - entry.pending + pending;
         entry.pending = pending;
@@ -380,14 +448,12 @@ impl GcSchedule {
             let since_ms = due_ms.max(before.map_or(now, |before| before.since_ms));
             Box::new(AwaitedRewrites { rows: rewrites.len() as u64, since_ms, scanned_ms: now })
         });
-        due.sort_unstable();
-        if let Some(first_ms) = due.first() {
-            entry.schedule(*first_ms, leaf_cost, 0);
+        if first_ms != NEVER {
+            entry.schedule(first_ms, leaf_cost, 0);
         }
-        if let Some(latest_ms) = due.get((rows / ROWS_PER_WRITE) as usize) {
-            entry.latest_ms = entry.latest_ms.min(*latest_ms);
-        }
-        if entry.due_ms() != NEVER || entry.blocked.is_some() || entry.rewrites.is_some() {
+        entry.latest_ms = entry.latest_ms.min(latest_ms);
+        if entry.first_ms.min(entry.latest_ms) != NEVER || entry.blocked.is_some() || entry.rewrites.is_some()
+        {
             self.leaves.insert(leaf, entry);
         }
     }
@@ -397,16 +463,20 @@ impl GcSchedule {
 mod tests {
     use super::*;
 
+    const RELAXED: NonZeroU64 = NonZeroU64::MIN;
+
     #[test]
     fn row_written_during_sweep_stays_scheduled() {
         let mut schedule = GcSchedule::default();
         schedule.schedule(7, 1_000, 1, 1);
-        assert_eq!(schedule.take_due(0, 1_000, |_| 1), Some((7, 7)));
+        assert_eq!(schedule.take_due(0, 1_000, RELAXED, |_| 1), Some((7, 7)));
         schedule.schedule(7, 2_000, 1, 1);
         // The sweep finishes, having seen only a value that expires in a year.
-        let remaining = RemainingRows { rows: 1, due: vec![365 * 86_400_000], ..RemainingRows::default() };
+        let mut remaining = RemainingRows::default();
+        remaining.add(1);
+        remaining.add_due(Some(365 * 86_400_000), 1);
         schedule.on_scanned(7, remaining, 1, 1_000);
-        assert_eq!(schedule.take_due(0, 2_000, |_| 1), Some((7, 7)));
+        assert_eq!(schedule.take_due(0, 2_000, RELAXED, |_| 1), Some((7, 7)));
         schedule.on_scanned(7, RemainingRows::default(), 0, 2_000);
         assert!(schedule.leaves.is_empty());
     }
@@ -415,11 +485,22 @@ mod tests {
     fn large_leaf_is_swept_after_enough_writes_or_time() {
         let mut schedule = GcSchedule::default();
         schedule.schedule(7, 1_000, 100 * ROWS_PER_WRITE, 1);
-        assert!(!schedule.is_due(99 * DELAY_PER_DEBT_MS) && schedule.is_due(100 * DELAY_PER_DEBT_MS));
+        assert!(
+            !schedule.is_due(99 * DELAY_PER_DEBT_MS, RELAXED)
+                && schedule.is_due(100 * DELAY_PER_DEBT_MS, RELAXED)
+        );
         for _ in 0..99 {
             schedule.schedule(7, 5_000, 100 * ROWS_PER_WRITE, 1);
         }
-        assert!(schedule.is_due(1_000));
+        assert!(schedule.is_due(1_000, RELAXED));
+    }
+
+    #[test]
+    fn urgency_divides_writes_that_sweep_waits_for() {
+        let mut schedule = GcSchedule::default();
+        schedule.schedule(7, 1_000, 100 * ROWS_PER_WRITE, 25);
+        let is_due = |urgency| schedule.is_due(1_000, NonZeroU64::new(urgency).expect("not zero"));
+        assert_eq!([1, 2, 4, u64::MAX].map(is_due), [false, false, true, true]);
     }
 
     #[test]
@@ -430,9 +511,9 @@ mod tests {
                 RemainingRows { rows: 2, pending: 2, rewrites: vec![500; 2], ..RemainingRows::default() };
             schedule.on_scanned(leaf, remaining, 2, 1_000);
         }
-        assert_eq!((schedule.force_rewrites(999, 4), schedule.is_due(9_000)), (0, false));
+        assert_eq!((schedule.force_rewrites(999, 4), schedule.is_due(9_000, RELAXED)), (0, false));
         assert_eq!(schedule.force_rewrites(1_000, 4), 4);
-        assert_eq!(schedule.take_due(0, 9_000, |_| 2), Some((1, 2)));
+        assert_eq!(schedule.take_due(0, 9_000, RELAXED, |_| 2), Some((1, 2)));
         assert_eq!(schedule.awaits_rewrite_since(), Some(1_000));
         assert!([1, 1, 2, 2, 3, 3].into_iter().all(|leaf| schedule.end_rewrite(leaf)));
         assert_eq!((schedule.end_rewrite(1), schedule.awaits_rewrite_since()), (false, None));
@@ -445,9 +526,9 @@ mod tests {
             schedule.force(leaf);
         }
         let cost = |leaf| if leaf == 30 { 1_000 } else { 1 };
-        assert_eq!(schedule.take_due(0, 0, cost), Some((1, 20)));
-        assert_eq!(schedule.take_due(21, 0, cost), Some((40, 40)));
-        assert_eq!(schedule.take_due(0, 0, cost), None);
+        assert_eq!(schedule.take_due(0, 0, RELAXED, cost), Some((1, 20)));
+        assert_eq!(schedule.take_due(21, 0, RELAXED, cost), Some((40, 40)));
+        assert_eq!(schedule.take_due(0, 0, RELAXED, cost), None);
     }
 
     #[test]

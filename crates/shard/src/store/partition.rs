@@ -286,6 +286,12 @@ impl Partition {
         self.total.count.saturating_mul(row_cost(self.mean_row_bytes()))
     }
 
+    /// Returns the cost of reading as many average rows as have `bytes` bytes together, in units of small rows.
+    pub(super) fn average_cost(&self, bytes: u64) -> u64 {
+        let mean = self.mean_row_bytes();
+        bytes.saturating_mul(row_cost(mean)) / mean.max(1)
+    }
+
     pub(super) fn mean_row_bytes(&self) -> u64 {
         self.bytes.max(0).cast_unsigned() / self.total.count.max(1)
     }

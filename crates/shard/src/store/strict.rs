@@ -290,6 +290,7 @@ impl ShardContext<'_> {
         &mut self,
         hashed_key: &HashedKey,
         object: &Object,
+        bytes: u64,
         remaining: &mut RemainingRows,
     ) -> Option<KeyOp> {
         let partition = hashed_key.partition;
@@ -314,7 +315,7 @@ impl ShardContext<'_> {
             self.cx.completions.push_back(Completion::NeedsRewrite(hashed_key.clone()));
             remaining.pending += 1;
             remaining.rewrites.push(due(object.next_expiry().unwrap_or(changed_ms)));
-            remaining.due.push(due(now + RECOUNT_SLOTS * limits.gc_interval_ms));
+            remaining.add_due(Some(due(now + RECOUNT_SLOTS * limits.gc_interval_ms)), bytes);
             return None;
         }
         let mut due_ms = object.next_expiry().map(due);
@@ -331,10 +332,11 @@ impl ShardContext<'_> {
                     is_lww: false,
                     since_ms,
                     expired_ms: None,
+                    bytes,
                 });
             }
         }
-        remaining.due.extend(due_ms);
+        remaining.add_due(due_ms, bytes);
         None
     }
 }

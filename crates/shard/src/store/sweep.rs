@@ -71,7 +71,8 @@ impl ShardStore {
                 owned.total_scan_cost(),
             );
         }
-        let payment = row_cost(bytes.max(old.stored.len()) as u64);
+        let by_size = self.partitions.get(partition).map_or(0, |owned| owned.average_cost(bytes as u64));
+        let payment = row_cost(bytes.max(old.stored.len()) as u64).max(by_size);
         self.schedule_leaf(*partition, leaf, due_ms, payment);
     }
 
@@ -150,7 +151,7 @@ impl ShardContext<'_> {
                     || cluster.stable_before(local_id, id),
                     purge_before,
                 );
-                if state.next_leaf.is_none() && state.schedule.is_due(now) {
+                if state.next_leaf.is_none() && state.schedule.is_due(now, cx.gc_urgency()) {
                     state.next_leaf = Some(0);
                     gc.queue.push_back((id, cx.now.monotonic + start_delay_ms(id, now) * 1_000));
                 }
@@ -204,7 +205,8 @@ impl ShardContext<'_> {
             if let Some(state) = gc.partitions.get_mut(&id)
                 && let Some(from) = state.next_leaf.take()
                 && let Some(owned) = partitions.get(&id).filter(|_| has_clocks)
-                && let Some((first, last)) = state.schedule.take_due(from, now, |leaf| owned.scan_cost(leaf))
+                && let Some((first, last)) =
+                    state.schedule.take_due(from, now, self.cx.gc_urgency(), |leaf| owned.scan_cost(leaf))
             {
                 state.next_leaf = Some(last + 1);
                 return Some((id, first, last));
@@ -217,25 +219,27 @@ impl ShardContext<'_> {
     /// Garbage-collects or purges a scanned row if it is due and that is safe, and returns `true` if so.
     /// Otherwise adds the row to `remaining`.
     ///
-    /// `newest` is the encoded row, if it cannot have changed since it was read. `slowest_clock_ms` is the
-    /// result of [`Self::slowest_clock`].
+    /// `stored` is the encoded row, and `is_newest` is set if it cannot have changed since it was read. `slowest_clock_ms`
+    /// is the result of [`Self::slowest_clock`].
     pub fn collect_scanned(
         &mut self,
         hashed_key: &HashedKey,
         object: Object,
-        newest: Option<&StoredObject>,
+        stored: &StoredObject,
+        is_newest: bool,
         slowest_clock_ms: Option<u64>,
         remaining: &mut RemainingRows,
     ) -> bool {
+        let bytes = stored.len() as u64;
         let operation = match hashed_key.key.is_strict() && !planted!(StrictPurgeByClock) {
-            true => self.due_strict_operation(hashed_key, &object, remaining),
-            false => self.due_operation(hashed_key, &object, slowest_clock_ms, remaining),
+            true => self.due_strict_operation(hashed_key, &object, bytes, remaining),
+            false => self.due_operation(hashed_key, &object, bytes, slowest_clock_ms, remaining),
         };
         let Some(operation) = operation else {
-            remaining.rows += 1;
+            remaining.add(bytes);
             return false;
         };
-        if let Some(stored) = newest {
+        if is_newest {
             self.store.cache_scanned(hashed_key, object, stored);
         }
         self.store.submit(self.cx, hashed_key, operation);
@@ -248,6 +252,7 @@ impl ShardContext<'_> {
         &self,
         hashed_key: &HashedKey,
         object: &Object,
+        bytes: u64,
         slowest_clock_ms: Option<u64>,
         remaining: &mut RemainingRows,
     ) -> Option<KeyOp> {
@@ -283,7 +288,14 @@ impl ShardContext<'_> {
                     return Some(KeyOp::PurgeCrdt(millis.min(now)));
                 }
                 let context = object.context().clone();
-                remaining.add_blocked(Blocked { context, changed_ms, is_lww, since_ms: due_ms, expired_ms });
+                remaining.add_blocked(Blocked {
+                    context,
+                    changed_ms,
+                    is_lww,
+                    since_ms: due_ms,
+                    expired_ms,
+                    bytes,
+                });
                 is_pending = true;
             }
         }
@@ -302,7 +314,7 @@ impl ShardContext<'_> {
             ));
         }
         remaining.pending += u64::from(is_pending);
-        remaining.due.extend(gc.into_iter().chain(purge).min());
+        remaining.add_due(gc.into_iter().chain(purge).min(), bytes);
         None
     }
 

@@ -291,3 +291,18 @@ fn writes_slow_down_while_garbage_takes_their_space() {
     );
     assert_eq!(lag(128, 0) as u64, 0, "a delay would not help");
 }
+
+#[test]
+fn dead_objects_take_at_most_half_of_space_for_new_data() {
+    const DATA: u64 = 80_000 * MIB;
+    let policy = SpacePolicy::new(&Options::new(None, 0));
+    let sizes = |free| Sizes { free, engine: Usage { bytes: DATA, ..Usage::default() }, ..Sizes::default() };
+    let reserved = policy.working_space(&sizes(0));
+    assert_eq!(policy.gc_urgency(&sizes(reserved + DATA / 4)).get(), 1);
+    for for_new_data in [0, MIB, DATA / 1_000, DATA / 5] {
+        let sizes = sizes(reserved + for_new_data);
+        assert_eq!(policy.pressure(&sizes), DiskPressure::Normal);
+        // The caller usually keeps an eighth of the data.
+        assert!(DATA / 8 / policy.gc_urgency(&sizes) <= for_new_data / 2, "{for_new_data}");
+    }
+}
