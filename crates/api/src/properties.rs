@@ -77,6 +77,14 @@ impl BucketProperties {
     pub const fn policy(&self) -> BucketPolicy {
         BucketPolicy { allow_mult: self.allow_mult, max_siblings: self.max_siblings, ttl: self.ttl }
     }
+
+    /// Returns `true` if none of the quorums exceeds one of the `replicas` replicas.
+    pub fn needs_one_replica(&self, replicas: u8) -> bool {
+        let is_at_most_one =
+            |quorum: Quorum, default| quorum.resolve(replicas, default).is_ok_and(|count| count <= 1);
+        [self.r, self.w].into_iter().all(|quorum| is_at_most_one(quorum, Quorum::Majority))
+            && [self.pr, self.pw].into_iter().all(|quorum| is_at_most_one(quorum, Quorum::Count(0)))
+    }
 }
 
 /// A dynamically typed value of a bucket property, as in JSON.

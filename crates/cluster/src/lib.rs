@@ -112,6 +112,20 @@ impl ClusterState {
         self.buckets.get(key.bucket_type(), key.bucket())
     }
 
+    /// Returns `true` if the properties of the key's bucket require only one replica.
+    ///
+    /// A node that has started alone serves no other keys, whatever quorums a request names. It may run on an old copy of its
+    /// directory, with users that were since removed.
+    pub fn needs_one_replica(&self, key: &Key) -> bool {
+        self.properties(key)
+            .is_some_and(|properties| properties.needs_one_replica(self.map.replication_factor()))
+    }
+
+    /// Returns `false` if this node has reached no peer since it started, unless `key` [needs only one replica](Self::needs_one_replica).
+    pub fn may_serve(&self, key: &Key) -> bool {
+        self.clock.has_samples() || self.needs_one_replica(key)
+    }
+
     /// Returns the time before which every write to `partition` has reached at least one owner, as Unix time
     /// in milliseconds.
     ///

@@ -610,6 +610,8 @@ impl Coordinator {
             cx.stats.requests_overloaded += 1;
             return Err(GetError::Overloaded);
         }
+        // As a fallback, this node would count its own hints.
+        let sloppy = options.sloppy.unwrap_or(sloppy) && cluster.may_serve(&key);
         Ok(CheckedGet {
             session: session_context(cx, &key, &options.session)?,
             hashed_key: cluster.map.hash_key(key),
@@ -619,7 +621,7 @@ impl Coordinator {
             r,
             pr,
             zones: options.zones,
-            sloppy: options.sloppy.unwrap_or(sloppy),
+            sloppy,
             read_all,
             needs_site_owner: needs_site_owner(&properties, options.r, cluster.map.replication_factor()),
         })
@@ -678,7 +680,7 @@ impl Coordinator {
         let partition = get.hashed_key.partition;
         let sets = local.cluster.map.read_sets(partition, get.r);
         let required = sets.current.required.max(sets.zones.required).max(get.pr);
-        is_allowed && required == 1 && local.is_provisional(partition)
+        is_allowed && required == 1 && local.serves_provisionally(partition, &get.hashed_key.key)
     }
 
     /// Counts the `bytes` of a replica's reply to a get against the request memory limit. Returns `false` if

@@ -599,7 +599,7 @@ impl Coordinator {
         self.check_can_write(local, put)
     }
 
-    /// Checks whether this node's disk and clock allow it to coordinate a put.
+    /// Checks whether this node's disk, peers and clock allow it to coordinate a put.
     pub(crate) fn check_can_write(&self, local: &ShardContext<'_>, put: &peer::Put) -> Result<(), PutError> {
         let ShardContext { cx, cluster, store } = local;
         let has_value = !put.mutation.op.is_delete();
@@ -610,6 +610,10 @@ impl Coordinator {
         // owner or a retry can serve it.
         if cx.is_disk_lagging() || store.is_full(cx, Priority::Foreground) {
             return Err(PutError::Overloaded);
+        }
+        // A put that fails for lack of acknowledgments would still be stored, and reach the other owners later.
+        if !cluster.may_serve(&put.key) {
+            return Err(PutError::NoCoordinator(failed_at(cx.local_id(), ReplicaError::Unverified)));
         }
         let properties = cluster.properties(&put.key);
         let depends_on_clock = properties.is_some_and(|properties| {
@@ -740,7 +744,8 @@ impl Coordinator {
         write.is_stored |= is_own;
         let written_at = write.written_at;
         let has_newer_layout = local.observe_reply(from, partition, &reply.header);
-        let counts_unverified = is_own && put.is_provisional() && local.is_provisional(partition);
+        let counts_unverified =
+            is_own && put.is_provisional() && local.serves_provisionally(partition, &put.hashed_key.key);
         if counts_unverified && reply.header.status == ReplicaStatus::Unverified {
             reply.header.status = done_status(put.params.durability.own);
         }
@@ -1032,7 +1037,7 @@ fn put_requirements(
 
 /// Returns `true` if the local replica is provisional, and `put` needs no other acknowledgment.
 fn is_provisional(local: &ShardContext<'_>, partition: PartitionId, put: &peer::Put) -> bool {
-    if !local.is_provisional(partition) || put.key.is_strict() || put.options.zones > 1 {
+    if !local.serves_provisionally(partition, &put.key) || put.key.is_strict() || put.options.zones > 1 {
         return false;
     }
     let map = &local.cluster.map;

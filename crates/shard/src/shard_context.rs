@@ -47,9 +47,11 @@ impl ShardContext<'_> {
             && !self.cluster.map.is_leaving(local_id)
     }
 
-    /// Returns `true` if the local replica of `partition` is [provisional](ShardStore::is_provisional).
-    pub fn is_provisional(&self, partition: PartitionId) -> bool {
+    /// Returns `true` if the local replica of `partition` is [provisional](ShardStore::is_provisional), and the bucket of
+    /// `key` allows it to serve alone.
+    pub fn serves_provisionally(&self, partition: PartitionId, key: &Key) -> bool {
         self.store.is_provisional(self.cluster, self.cx.local_id(), partition)
+            && self.cluster.needs_one_replica(key)
     }
 
     /// Returns `true` if this node may take part in deciding the next layout.

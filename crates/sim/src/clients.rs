@@ -348,7 +348,7 @@ impl Client {
         let put = ClientPut {
             context: Some(context),
             covered_by,
-            read_options: GetOptions { sloppy: Some(false), ..GetOptions::default() },
+            read_options: GetOptions { r: Quorum::Majority, sloppy: Some(false), ..GetOptions::default() },
             expiry,
             options: PutOptions {
                 w,

@@ -107,6 +107,13 @@ impl Scenario {
         self
     }
 
+    /// Sets the bucket's quorums to 1, so that provisional replicas serve it.
+    #[must_use]
+    pub fn with_quorums_of_one(mut self) -> Self {
+        self.cluster.set_quorums_of_one(&[(self.bucket_type, BUCKET)]);
+        self
+    }
+
     /// Makes puts, deletes and touches wait for `w` replicas instead of a majority.
     pub(crate) fn with_write_quorum(self, w: u8) -> Self {
         Self { write_quorum: Quorum::Count(w), ..self }

@@ -494,7 +494,7 @@ fn roll_back_deletes(cluster: &mut Scenario, keys: &[&str], value: &WriteOp) {
 #[test]
 fn provisional_updates_of_intact_disk_merge_with_other_side() {
     let increment = || WriteOp::Commands(vec![INCREMENT]);
-    let mut cluster = Scenario::crdts(3);
+    let mut cluster = Scenario::crdts(3).with_quorums_of_one();
     assert_written(&mut cluster, 0, "count", increment());
     assert_written(&mut cluster, 0, "set", add_member("old"));
     cluster.wait(3_000_000);
@@ -516,7 +516,7 @@ fn provisional_updates_of_intact_disk_merge_with_other_side() {
 #[test]
 fn provisional_writes_survive_recovery_and_restore_nothing() {
     for new in [Scenario::new, Scenario::last_write_wins, Scenario::crdts] {
-        let mut cluster = new(3);
+        let mut cluster = new(3).with_quorums_of_one();
         roll_back_deletes(&mut cluster, &["read", "put", "deleted"], &put_text("old"));
         assert_texts(&mut cluster, 0..1, "read", &["old"]);
         assert!(cluster.read_values(0, "read", 2).is_none());
@@ -537,7 +537,7 @@ fn provisional_writes_survive_recovery_and_restore_nothing() {
 #[test]
 fn provisional_increments_add_to_count_that_rollback_lost() {
     let increment = || WriteOp::Commands(vec![INCREMENT]);
-    let mut cluster = Scenario::crdts(3).without_routing();
+    let mut cluster = Scenario::crdts(3).with_quorums_of_one().without_routing();
     cluster.wait(3_000_000);
     cluster.take_snapshot(0);
     assert_written(&mut cluster, 0, "key", increment());
@@ -558,11 +558,12 @@ fn update_after_rollback_restores_deleted_data_only_if_allowed() {
     // A short member would be written as a patch, which copies nothing.
     let long: &str = "new".repeat(200).leak();
     for is_allowed in [false, true] {
-        for (mut cluster, value, update, restored) in [
+        for (cluster, value, update, restored) in [
             (Scenario::new(3), put_text("old"), WriteOp::Touch, vec!["old"]),
             (Scenario::crdts(3), add_member("old"), add_member(long), vec![long, "old"]),
             (Scenario::crdts(3), put_text("7"), WriteOp::Commands(vec![INCREMENT]), vec!["8"]),
         ] {
+            let mut cluster = cluster.with_quorums_of_one();
             if is_allowed {
                 cluster.allow_provisional_updates(0);
             }
@@ -582,7 +583,7 @@ fn update_after_rollback_restores_deleted_data_only_if_allowed() {
 fn update_after_rollback_applies_outdated_expiry_only_if_allowed() {
     let expire = |expiry| WriteOp::Commands(vec![Command::expire(expiry)]);
     for (is_allowed, expected) in [(false, "old"), (true, "new")] {
-        let mut cluster = Scenario::crdts(3);
+        let mut cluster = Scenario::crdts(3).with_quorums_of_one();
         if is_allowed {
             cluster.allow_provisional_updates(0);
         }

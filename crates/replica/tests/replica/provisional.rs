@@ -1,6 +1,6 @@
 //! Tests for a node that reaches no other owner after a restart.
 
-use gramme_api::{ClientPut, Response};
+use gramme_api::{ClientPut, PropertiesPatch, Response};
 use gramme_object::Command;
 use gramme_quorum::{PutError, Quorum};
 use gramme_replica::PROVISIONAL_DELAY_US;
@@ -8,6 +8,23 @@ use gramme_step::{ClientRequestId, Input, StoredState};
 use gramme_wire::peer::ReplicaStatus;
 
 use crate::harness::*;
+
+/// Returns a node on which the buckets of the tests have the properties `patch`.
+fn with_properties(patch: &PropertiesPatch) -> Harness {
+    let mut node = harness(3);
+    for key in [key(), crdt_key()] {
+        node.set_properties(&key, patch.clone());
+    }
+    node
+}
+
+fn quorums_of_one() -> PropertiesPatch {
+    PropertiesPatch { r: Some(Quorum::One), w: Some(Quorum::One), ..PropertiesPatch::default() }
+}
+
+fn with_quorums_of_one() -> Harness {
+    with_properties(&quorums_of_one())
+}
 
 fn restart(before: &Harness) -> Harness {
     let mut node = start_harness(3, before.disk.clone(), LIMITS);
@@ -47,7 +64,7 @@ fn run_alone(node: &mut Harness, command: Command) -> Result<(), PutError> {
 
 #[test]
 fn restarted_node_serves_quorums_of_one_after_delay() {
-    let mut node = restart(&harness(3));
+    let mut node = restart(&with_quorums_of_one());
     assert!(!can_read(&mut node, Quorum::One));
     let mut node = after_delay(node);
     assert!(can_read(&mut node, Quorum::One));
@@ -58,10 +75,33 @@ fn restarted_node_serves_quorums_of_one_after_delay() {
     assert!(matches!(finish_alone(&mut node), Response::Put(Ok(stored)) if stored.receipt.synced == 1));
 }
 
+/// The node may have started from an old copy, whose users and values are outdated.
+#[test]
+fn request_cannot_lower_quorums_of_its_bucket_for_provisional_replica() {
+    let two = Some(Quorum::Count(2));
+    for patch in [
+        PropertiesPatch { max_siblings: Some(7), ..PropertiesPatch::default() },
+        PropertiesPatch { r: two, ..quorums_of_one() },
+        PropertiesPatch { w: two, ..quorums_of_one() },
+        PropertiesPatch { pr: two, ..quorums_of_one() },
+        PropertiesPatch { pw: two, ..quorums_of_one() },
+    ] {
+        let mut node = after_delay(restart(&with_properties(&patch)));
+        assert!(!can_read(&mut node, Quorum::One), "{patch:?}");
+        node.put(1, with_one_ack(client_put("x")));
+        let response = finish_alone(&mut node);
+        assert!(
+            matches!(response, Response::Put(Err(PutError::NoCoordinator(_)))),
+            "{patch:?}: {response:?}"
+        );
+        assert!(node.objects.is_empty(), "nothing reaches the other owners later");
+    }
+}
+
 #[test]
 fn provisional_replica_does_not_count_toward_larger_quorum() {
-    let mut node = after_delay(restart(&harness(3)));
-    node.put(1, client_put("x"));
+    let mut node = after_delay(restart(&with_quorums_of_one()));
+    node.put(1, ClientPut { options: PutOptions { w: Quorum::Majority, ..options() }, ..client_put("x") });
     let (_, id, _) = node.take_writes().pop().expect("a write");
     node.commit_all();
     node.acknowledge(B, id, ReplicaStatus::DoneSynced);
@@ -72,14 +112,15 @@ fn provisional_replica_does_not_count_toward_larger_quorum() {
 fn empty_or_recovering_node_does_not_serve() {
     let mut recovering = with_lost_disk(3);
     recovering.verify_startup();
-    for node in [start_harness(3, StoredState::default(), LIMITS), restart(&recovering)] {
+    for mut node in [start_harness(3, StoredState::default(), LIMITS), restart(&recovering)] {
+        node.set_properties(&key(), quorums_of_one());
         assert!(!can_read(&mut after_delay(node), Quorum::One));
     }
 }
 
 #[test]
 fn value_from_before_restart_can_be_deleted_but_not_updated() {
-    let mut before = after_delay(restart(&harness(3)));
+    let mut before = after_delay(restart(&with_quorums_of_one()));
     assert_eq!(run_alone(&mut before, INCREMENT), Ok(()));
     let mut node = after_delay(restart(&before));
     assert_eq!(run_alone(&mut node, INCREMENT), Err(PutError::UnverifiedValue));
@@ -90,7 +131,7 @@ fn value_from_before_restart_can_be_deleted_but_not_updated() {
 
 #[test]
 fn clock_before_stored_time_is_not_trusted() {
-    let mut node = after_delay(restart(&harness(3)));
+    let mut node = after_delay(restart(&with_quorums_of_one()));
     node.skew = -60_000_000;
     assert_eq!(run_alone(&mut node, INCREMENT), Err(PutError::ClockSkew));
     node.skew = 0;

@@ -8,6 +8,7 @@ use gramme_api::{
     ClientRequest, CoordinatorScope, LWW_TYPE, PropertiesChange, PropertiesPatch, Response, Scope,
 };
 use gramme_object::{DEFAULT_TYPE, REDIS_TYPE};
+use gramme_quorum::Quorum;
 use rand::RngExt;
 
 use super::Cluster;
@@ -41,6 +42,12 @@ impl Cluster {
         let buckets: Vec<_> = BucketKind::ALL.into_iter().map(bucket_of).chain(OTHER_BUCKETS).collect();
         self.set_coordinator(&buckets, coordinator);
         self.set_coordinator(&CONCURRENT_BUCKETS, CoordinatorScope::Any);
+    }
+
+    /// Lets provisional replicas serve `buckets`. Requests for them must name their own quorums.
+    pub(crate) fn set_quorums_of_one(&mut self, buckets: &[(&str, &str)]) {
+        let one = Some(Quorum::One);
+        self.patch_buckets(buckets, &PropertiesPatch { r: one, w: one, ..PropertiesPatch::default() });
     }
 
     /// Sets the property `coordinator` of `buckets`, each of which is a bucket type and a name.

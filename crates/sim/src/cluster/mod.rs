@@ -254,6 +254,7 @@ pub fn run(settings: Settings) -> Outcome {
     if settings.operations > 0 {
         cluster.bootstrap();
         cluster.choose_coordinators();
+        cluster.set_quorums_of_one(&BucketKind::ALL.map(clients::bucket_of));
         cluster.maybe_enable_watchers();
         cluster.inject_faults();
         cluster.assert_progress();
