@@ -302,8 +302,8 @@ fn with_restart_advice(mut check: HealthCheck, status: &StatusResponse) -> Healt
     let is_ineligible = |node: &MemberStatus| node.id == status.node && node.quorum_eligible == Some(false);
     let has_down_member = status.nodes.iter().any(|node| node.state == NodeState::Down);
     if has_down_member && status.partitions_recovering == 0 && status.nodes.iter().any(is_ineligible) {
-        check.message += "\nThis node's replicas are unverified until another owner responds. They serve at most reads \
-             with r=1 and writes with w=1. Updates of values from before the restart, such as INCR, also need the \
+        check.message += "\nThis node's replicas are unverified until another owner responds. They serve only buckets \
+             with the properties r=1 and w=1. Updates of values from before the restart, such as INCR, also need the \
              setting `allow_provisional_updates` (docs/troubleshooting.md).";
     }
     check
@@ -558,7 +558,7 @@ fn too_few_replicas(status: &StatusResponse) -> Option<HealthCheck> {
             "Join new nodes, and run `gramme plan add NODE`".to_owned()
         };
         format!(
-            "N is {n} instead of {wanted_n}, because lost nodes were removed. {remedy} and `gramme plan commit --id ID`. To \
+            "N is {n} instead of {wanted_n}, because the cluster has too few members. {remedy} and `gramme plan commit --id ID`. To \
              keep N at {n}, stage `gramme plan set-replicas {n}` instead."
         )
     } else if partitions_below_n > status.single_replica_partitions

@@ -118,7 +118,7 @@ pub fn render(view: &PlanResponse, names: &NodeNames) -> String {
         output += &format!("N changes from {before} to {after}\n");
     }
     if before.max(view.wanted_n.after) < view.wanted_n.before {
-        output += &format!("N will no longer return to {} when you add nodes\n", view.wanted_n.before);
+        output += &format!("N will no longer rise to {} when you add nodes\n", view.wanted_n.before);
     }
     let BeforeAfter { before, after: total } = view.partition_count;
     if before != total {
@@ -134,7 +134,7 @@ pub fn render(view: &PlanResponse, names: &NodeNames) -> String {
     }
     let weighted_nodes = view.nodes.iter().filter(|node| node.weight > 0).count();
     if after < view.wanted_n.after {
-        output += &format!("N returns to {} when you add enough nodes\n", view.wanted_n.after);
+        output += &format!("N rises to {} when you add enough nodes\n", view.wanted_n.after);
     } else if after < DEFAULT_N && weighted_nodes >= usize::from(DEFAULT_N) {
         output += &format!(
             "N = {after}; run `gramme plan set-replicas {DEFAULT_N}` to store each key on {DEFAULT_N} nodes\n"

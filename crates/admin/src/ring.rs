@@ -11,7 +11,7 @@ pub struct RingResponse {
     pub generation: u32,
     pub version: u64,
     pub n: u8,
-    /// The N that the operator has set. It exceeds `n` while lost members have not been replaced.
+    /// The N that the cluster has with enough members. It exceeds `n` until members are added, or lost ones are replaced.
     pub wanted_n: u8,
     pub partitions: usize,
     pub partitions_transferring: usize,

@@ -51,7 +51,7 @@ pub(crate) enum Command {
     /// Bootstrap a new cluster with one node
     ///
     /// Creates the certificate authority (CA), the node's certificate and the ring file. Start the node with
-    /// `gramme node`. Each key has one replica until you add nodes and run `gramme plan set-replicas N`.
+    /// `gramme node`. Each key has one replica per node, up to three, as you add nodes.
     Init(InitArgs),
     /// Create join tokens for new nodes
     Token(TokenArgs),

@@ -25,6 +25,9 @@ use crate::{certificates, removal, supported_version};
 /// The default number of partitions (Q in the Dynamo paper).
 pub const DEFAULT_PARTITIONS: u32 = 1 << 10;
 
+/// The number of replicas (N in the Dynamo paper) that a new cluster has once it has enough members.
+pub const DEFAULT_REPLICAS: u8 = 3;
+
 /// The file that marks a data directory as the replacement for a lost one. It can remain after recovery.
 pub const LOST_DISK_MARKER: &str = "lost-disk.txt";
 
@@ -93,11 +96,15 @@ pub fn bootstrap(
 
 /// Computes the first layout of a new cluster, at the version that this process supports.
 ///
+/// If there are fewer `members` than `replicas`, N is their number, and rises as members are added.
+///
 /// Fails unless `partitions` is a power of two.
 pub fn initial_layout(members: &[Member], replicas: u8, partitions: u32) -> anyhow::Result<Layout> {
     ensure!(partitions.is_power_of_two(), "the number of partitions must be a power of two");
     let depth = partitions.trailing_zeros() as u8;
-    Ok(plan(&PlanRequest::new(members, replicas, depth))?.layout.with_cluster_version(supported_version()))
+    let available = members.len().min(replicas.into()) as u8;
+    let layout = plan(&PlanRequest::new(members, available, depth))?.layout;
+    Ok(layout.with_wanted_replication_factor(replicas).with_cluster_version(supported_version()))
 }
 
 /// Creates the ring file contents for a new cluster, with random placement and signing keys.

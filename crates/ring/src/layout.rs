@@ -204,6 +204,13 @@ impl Layout {
         self
     }
 
+    /// Raises the wanted N of a new cluster's first layout to `replicas`. N follows as members are added.
+    #[must_use]
+    pub fn with_wanted_replication_factor(mut self, replicas: u8) -> Self {
+        self.wanted_replication_factor = self.wanted_replication_factor.max(replicas);
+        self
+    }
+
     /// Checks the layout's invariants and returns the layout if they hold.
     pub(crate) fn validate(self) -> Result<Self, LayoutError> {
         let Roster { members, leaving, removed } = &self.roster;

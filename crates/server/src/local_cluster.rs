@@ -14,7 +14,7 @@ use std::time::Duration;
 use anyhow::{Context, anyhow, bail, ensure};
 use gramme_api::{ClientRequest, ClusterStatus, Response};
 use gramme_client::{Client, NodeId};
-use gramme_config::bootstrap::{NodeSpec, bootstrap};
+use gramme_config::bootstrap::{DEFAULT_REPLICAS, NodeSpec, bootstrap};
 use gramme_config::config::Config;
 use gramme_config::files::create_private_dir;
 use gramme_config::network_partition::NetworkPartition;
@@ -28,7 +28,6 @@ use tokio::sync::{mpsc, oneshot, watch};
 use crate::server::{Control, Server, StartOptions};
 
 const MAX_NODES: usize = 16;
-const MAX_REPLICAS: usize = 3;
 /// The amount of memory, in MiB, from which each node of an in-process test cluster sizes its buffers. By
 /// default, every node would plan with the whole machine's memory.
 const NODE_MEMORY_MIB: usize = 1_024;
@@ -239,8 +238,7 @@ impl LocalCluster {
         let reservation = PortReservation::new(3 * count)?;
         let specs: Vec<_> = reservation.0.chunks(3).zip(0..).map(spec).collect();
         let zones = vec![String::new(); count];
-        let replicas = count.min(MAX_REPLICAS) as u8;
-        bootstrap(&directory, "local", &specs, &zones, replicas, EngineKind::default())?;
+        bootstrap(&directory, "local", &specs, &zones, DEFAULT_REPLICAS, EngineKind::default())?;
         let load = |spec: &NodeSpec| {
             // The application's own `GRAMME_*` variables must not reconfigure the nodes.
             let mut config = Config::load(&directory.join(&spec.name).join("gramme.toml"), &[], |_| None)?;
@@ -287,7 +285,7 @@ impl LocalCluster {
     fn is_up_to_date(&self, node: &LocalNode, status: &ClusterStatus) -> bool {
         // A restarted replica becomes eligible only after another owner of its partition has verified it.
         let missing = self.nodes.len() - self.running().filter(|(peer, _)| node.can_reach(peer)).count();
-        let can_verify = missing == 0 || (missing == 1 && self.nodes.len() >= MAX_REPLICAS);
+        let can_verify = missing == 0 || (missing == 1 && self.nodes.len() >= DEFAULT_REPLICAS.into());
         self.running().all(|(peer, _)| {
             let Some(seen) = status.nodes.iter().find(|seen| seen.id == peer.id) else { return false };
             match (node.can_reach(peer), seen.state) {

@@ -2,7 +2,7 @@
 
 use anyhow::Context;
 use gramme_config::bootstrap::{
-    Identity, ensure_uninitialized, initial_layout, initial_ring, write_node_files,
+    DEFAULT_REPLICAS, Identity, ensure_uninitialized, initial_layout, initial_ring, write_node_files,
 };
 use gramme_config::certificates;
 use gramme_config::config::load;
@@ -27,7 +27,7 @@ pub(crate) fn run(args: &InitArgs) -> anyhow::Result<()> {
     let issued = ca.issue_node(&certificates::own_hosts(&config))?;
     let id = issued.node.context("the issued certificate has no node ID")?;
     let member = Member { id, zone: args.zone.clone(), weight: args.weight };
-    let layout = initial_layout(&[member], 1, args.partitions)?;
+    let layout = initial_layout(&[member], DEFAULT_REPLICAS, args.partitions)?;
     let ring = initial_ring(&cluster, vec![(id, addresses)], layout);
     write_node_files(&config, &Identity::new(&ca, &issued), &ring)?;
     record_change();
@@ -35,9 +35,9 @@ pub(crate) fn run(args: &InitArgs) -> anyhow::Result<()> {
     let file = args.config.display();
     write_stdout(
         format!(
-            "created cluster '{cluster}' with one node, {name} ({id}). Each key has one replica\n\nstart the \
-             node:      gramme node --config {file}\ncreate a join token: gramme token create --config \
-             {file}\nwith three nodes:    gramme plan set-replicas 3\n"
+            "created cluster '{cluster}' with one node, {name} ({id}). Each key has one replica\nN rises to \
+             {DEFAULT_REPLICAS} as you add nodes\n\nstart the node:      gramme node --config {file}\ncreate a join \
+             token: gramme token create --config {file}\n"
         )
         .as_bytes(),
     )

@@ -92,9 +92,8 @@ fn test(gramme: &Path, unit: &str, packaged_config: &str) -> anyhow::Result<()> 
     let (address, _) = first.context("no node was started")?;
     let plan = |args: &[&str]| output(&gramme, &[&["plan"], args, &["--endpoint", &address]].concat());
     plan(&["add", "n2"])?;
-    plan(&["add", "n3"])?;
-    let staged = plan(&["set-replicas", "3"])?;
+    let staged = plan(&["add", "n3"])?;
     plan(&["commit", "--id", plan_id(&staged)?])?;
     output(&gramme, &["transfers", "--watch", "--endpoint", &address])?;
-    output(&gramme, &["put", "fruit/apple", "red", "--w", "all", "--endpoint", &address]).map(drop)
+    output(&gramme, &["put", "fruit/apple", "red", "--w", "3", "--endpoint", &address]).map(drop)
 }

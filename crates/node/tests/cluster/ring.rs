@@ -186,9 +186,7 @@ fn grow_and_shrink(cluster: &mut TestCluster, load: &Load) -> anyhow::Result<()>
     finish_change(cluster, load)?;
     add_node(cluster)?;
     finish_change(cluster, load)?;
-    let staged = cluster.run(&["plan", "set-replicas", "3"])?;
-    cluster.run(&["plan", "commit", "--id", plan_id(&staged)?])?;
-    cluster.wait_until_stable()?;
+    ensure!(cluster.http(0).ring()?.n == 3, "N rises with the members");
     // A split moves no data, and clients do not notice it.
     let staged = cluster.run(&["plan", "split"])?;
     cluster.run(&["plan", "commit", "--id", plan_id(&staged)?])?;

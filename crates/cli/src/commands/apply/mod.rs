@@ -134,7 +134,9 @@ fn attempt(
         }
         changes.push(Change::SetReplicas { n: ring.n });
     }
-    let options = missing_options(args, &changes, ring.wanted_n, names);
+    // A cluster that has lost no member has never had more replicas than now.
+    let replicas = if ring.removed.is_empty() { ring.n } else { ring.wanted_n };
+    let options = missing_options(args, &changes, replicas, names);
     if !options.is_empty() {
         return Ok(Outcome::Unconfirmed { view: preview(client, changes)?, options });
     }

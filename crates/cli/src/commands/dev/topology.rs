@@ -2,15 +2,16 @@
 
 use std::collections::BTreeSet;
 
+use gramme_config::bootstrap::DEFAULT_REPLICAS;
 use gramme_config::exit::{USAGE, exit_error};
 
-/// The default number of nodes, which is also the default replication factor.
 const DEFAULT_NODES: u16 = 3;
 const MAX_NODES: usize = 200;
 
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Topology {
     pub(super) zones: Vec<String>,
+    /// The wanted N.
     pub(super) replicas: u8,
     /// The read and write quorums (R and W) of the dev cluster, or `None` for a majority. With two zones, the
     /// number of replicas per zone.
@@ -37,7 +38,7 @@ impl Topology {
         }
         let nodes_per_zone = nodes / count;
         let quorum = (count == 2).then_some(nodes_per_zone.min(2) as u8);
-        let replicas = quorum.map_or_else(|| nodes.min(DEFAULT_NODES.into()) as u8, |quorum| 2 * quorum);
+        let replicas = quorum.map_or(DEFAULT_REPLICAS, |quorum| 2 * quorum);
         let zones =
             (0..nodes).map(|at| zones.get(at / nodes_per_zone).cloned().unwrap_or_default()).collect();
         Ok(Self { zones, replicas, quorum })
@@ -62,7 +63,7 @@ mod tests {
         };
         for (nodes, zones, expected) in [
             (None, "", Some(",, 3 None")),
-            (Some(2), "", Some(", 2 None")),
+            (Some(2), "", Some(", 3 None")),
             (None, "ab", Some("a,a,b,b 4 Some(2)")),
             (Some(2), "ab", Some("a,b 2 Some(1)")),
             (Some(6), "ab", Some("a,a,a,b,b,b 4 Some(2)")),
