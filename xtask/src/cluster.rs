@@ -288,7 +288,8 @@ fn previous_binary(revision: &str) -> anyhow::Result<PathBuf> {
         std::fs::write(known, &commit)?;
     }
     let manifest = source.join("Cargo.toml");
-    let build_args = ["--profile", CI_PROFILE, "--package", "gramme-node", "--bin", "gramme"];
+    // This profile has the shortest build.
+    let build_args = ["--profile", "dev", "--package", "gramme-node", "--bin", "gramme"];
     cargo(
         &[
             &["build", "--locked", "--target-dir", text(&target)?, "--manifest-path", text(&manifest)?],
@@ -296,7 +297,7 @@ fn previous_binary(revision: &str) -> anyhow::Result<PathBuf> {
         ]
         .concat(),
     )?;
-    Ok(target.join(CI_PROFILE).join("gramme"))
+    Ok(target.join("debug/gramme"))
 }
 
 fn extract(commit: &str, directory: &Path, source: &Path) -> anyhow::Result<()> {

@@ -22,7 +22,7 @@ const CHECKS: [(&str, Check); 10] = [
     ("layers and stability of crates", layers::run),
     ("names of types in public signatures", names::run),
     ("documentation", doc_lint::run),
-    ("golden files, snapshots and fixtures of the last release", frozen::run),
+    ("golden files, snapshots and fixtures of the releases", frozen::run),
     ("lock files", check_locks),
     ("clippy", || clippy(&["--", "-D", "warnings"])),
     ("clippy with planted bugs", check_planted),

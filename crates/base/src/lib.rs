@@ -9,6 +9,7 @@ mod extension;
 mod macros;
 mod newer;
 mod node_id;
+mod older;
 #[doc(hidden)]
 pub mod plant;
 mod primitives;
@@ -22,6 +23,7 @@ pub use backoff::Backoff;
 use bytes::Bytes;
 pub use newer::NewerFormatError;
 pub use node_id::{NodeId, ParseNodeIdError};
+pub use older::OlderFormatError;
 pub use stats::Metric;
 pub use token_bucket::TokenBucket;
 pub use version::ClusterVersion;

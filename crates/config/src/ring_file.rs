@@ -13,7 +13,7 @@ use std::path::Path;
 use anyhow::{Context, ensure};
 use bytes::{Buf, Bytes};
 use gramme_api::SigningKeys;
-use gramme_base::{ClusterVersion, Codec, DecodeError, NewerFormatError};
+use gramme_base::{ClusterVersion, Codec, DecodeError, NewerFormatError, OlderFormatError};
 use gramme_wire::client::RingReply;
 
 use crate::config::{Config, load};
@@ -50,19 +50,24 @@ impl RingFile {
             "the file is corrupt or not a ring file"
         );
         rest.advance(MAGIC.len());
-        NewerFormatError::check_version("the file", ClusterVersion::decode_from(&mut rest)?, supported)?;
-        let current = Codec::decode_from(&mut rest)?;
-        let previous = Codec::decode_from(&mut rest)?;
-        let ring = match RingReply::decode_from(&mut rest) {
-            Err(DecodeError::UnsupportedVersion(_)) => return Err(NewerFormatError::new("the file").into()),
-            ring => ring?,
-        };
-        ensure!(rest.is_empty(), "unexpected data after the ring");
-        Ok(Self { ring, signing_keys: SigningKeys { current, previous } })
+        let version = ClusterVersion::decode_from(&mut rest)?;
+        NewerFormatError::check_version("the file", version, supported)?;
+        match Self::decode_contents(rest) {
+            // Before the first release, formats changed under the same version.
+            Err(_) if version == ClusterVersion::FIRST => Err(OlderFormatError::new("the file").into()),
+            Err(DecodeError::UnsupportedVersion(_)) => Err(NewerFormatError::new("the file").into()),
+            file => Ok(file?),
+        }
+    }
+
+    fn decode_contents(mut contents: Bytes) -> Result<Self, DecodeError> {
+        let current = Codec::decode_from(&mut contents)?;
+        let previous = Codec::decode_from(&mut contents)?;
+        Ok(Self { ring: RingReply::decode_exact(contents)?, signing_keys: SigningKeys { current, previous } })
     }
 
     /// Reads the file that stores the node's cluster layout, member addresses and cluster secrets. Fails if
-    /// the file is corrupt, needs a newer version, or is accessible to other users.
+    /// the file is corrupt, needs another version, or is accessible to other users.
     pub fn read(path: &Path) -> anyhow::Result<Self> {
         let read = || {
             ensure_private(path)?;
@@ -79,17 +84,17 @@ impl RingFile {
 
 /// Loads a node's configuration for a command that changes the node's files.
 ///
-/// Fails if the configuration is invalid, or if the node's ring file needs a newer version of Gramme.
+/// Fails if the configuration is invalid, or if the node's ring file needs another version of Gramme.
 pub fn load_supported(path: &Path) -> anyhow::Result<Config> {
     let config = load(path)?;
     check_supported(&config)?;
     Ok(config)
 }
 
-/// Fails if the node's ring file needs a newer version of Gramme. A missing or corrupt file is not an error.
+/// Fails if the node's ring file needs another version of Gramme. A missing or corrupt file is not an error.
 pub fn check_supported(config: &Config) -> anyhow::Result<()> {
     match RingFile::read(&config.ring_file) {
-        Err(error) if error.is::<NewerFormatError>() => Err(error),
+        Err(error) if error.is::<NewerFormatError>() || error.is::<OlderFormatError>() => Err(error),
         _ => Ok(()),
     }
 }

@@ -35,11 +35,22 @@ pub(crate) async fn put(handle: &Handle, parts: &Parts, body: &mut Body) -> Resu
     Ok(empty(StatusCode::NO_CONTENT))
 }
 
-/// Returns the time of the last backup that this node has stored durably.
-async fn last_backup_ms(handle: &Handle) -> Option<u64> {
-    match handle.request(ClientRequest::Status).await? {
-        NodeResponse::Status(status) => status.last_backup_ms,
-        _ => None,
+/// Succeeds once this node has stored the time or a later one, because a backup can be complete while a node is down. That
+/// node receives the record when it returns.
+async fn record(handle: &Handle, location: Option<&str>, started_at_ms: u64) -> Result<(), HttpError> {
+    let now_ms = handle.shared.clock.unix_time().as_millis() as u64;
+    let change = PropertiesChange::RecordBackup { started_at_ms, now_ms };
+    let result = props::store(handle, Scope::last_backup(location), change, RECORD_TIMEOUT_MS).await?;
+    let is_stored = matches!(result, Err(PropertiesError::Unacknowledged { .. } | PropertiesError::Conflict))
+        && last_backup_ms(&*status(handle).await?, location) >= Some(started_at_ms);
+    if is_stored { Ok(()) } else { Ok(result?) }
+}
+
+/// Returns the status, which has the backups that this node has stored durably.
+async fn status(handle: &Handle) -> Result<Box<ClusterStatus>, HttpError> {
+    match handle.request(ClientRequest::Status).await {
+        Some(NodeResponse::Status(status)) => Ok(status),
+        _ => Err(HttpError::shutting_down(true)),
     }
 }
 

@@ -10,7 +10,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use bytes::{BufMut, Bytes};
-use gramme_base::{ClusterVersion, NewerFormatError};
+use gramme_base::{ClusterVersion, NewerFormatError, OlderFormatError};
 use gramme_engine::EngineKind;
 use gramme_log::raw::{
     create_directories, disk_space, is_nearly_full, private_options, sync_directory, sync_parent,
@@ -24,6 +24,8 @@ use crate::error::OpenError;
 use crate::versions::open_envelope;
 
 const MAGIC: &[u8; 8] = b"GRMSTORE";
+/// The code of the default engine before the first release, whose files no release reads.
+const UNRELEASED_ENGINE_CODE: u8 = 3;
 const ENGINE_DIR: &str = "engine";
 const CORRUPTION_MARKER_FILE: &str = "DAMAGED";
 const SUSPECT_TABLES_FILE: &str = "SUSPECTS";
@@ -348,6 +350,7 @@ impl Identity {
         let version = ClusterVersion(u8::try_from(version).map_err(|_| newer())?);
         NewerFormatError::check_version(path.display(), version, supported)?;
         match rest.split_first_chunk::<16>() {
+            Some((_, &[_, UNRELEASED_ENGINE_CODE])) => Err(OlderFormatError::new(path.display()).into()),
             Some((&id, &[leaf_bits, engine])) if leaf_bits <= MAX_BITS => {
                 Ok(Self { version, id, leaf_bits, engine: EngineKind::from_code(engine).ok_or_else(newer)? })
             }

@@ -3,7 +3,7 @@
 use std::io;
 use std::path::PathBuf;
 
-use gramme_base::NewerFormatError;
+use gramme_base::{NewerFormatError, OlderFormatError};
 use gramme_engine::{EngineError, Fault};
 
 /// Error returned if a store cannot be opened. Nothing was changed.
@@ -33,6 +33,9 @@ pub enum OpenError {
     /// A part of the store is intact, but needs a newer version of Gramme.
     #[error(transparent)]
     NewerFormat(#[from] NewerFormatError),
+    /// The store is intact, but from before the first release.
+    #[error(transparent)]
+    OlderFormat(#[from] OlderFormatError),
     /// The store was created with another engine.
     #[error(
         "the store in {path} uses the engine {found}, not {expected}; nothing was changed. Remove the setting `engine`, or \
@@ -76,6 +79,7 @@ impl OpenError {
             | Self::Exists(_)
             | Self::Split(_)
             | Self::NewerFormat(_)
+            | Self::OlderFormat(_)
             | Self::OtherEngine { .. }
             | Self::OtherLeafBits { .. } => Fault::Other,
         }

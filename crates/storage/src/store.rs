@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
+use std::num::NonZeroU64;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -10,7 +11,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use gramme_base::{ClusterVersion, NewerFormatError};
+use gramme_base::ClusterVersion;
 use gramme_log::raw::{Fault, LogWriter, Position, create_private_dir};
 use gramme_merkle::Leaf;
 use gramme_ring::PartitionId;
@@ -181,8 +182,8 @@ impl Store {
     ///
     /// # Errors
     ///
-    /// Returns [`NewerFormatError`] if the store needs a newer version of Gramme.
-    pub fn check_version(path: &Path, supported: ClusterVersion) -> Result<(), NewerFormatError> {
+    /// Returns [`OpenError::NewerFormat`] or [`OpenError::OlderFormat`] if the store needs another version of Gramme.
+    pub fn check_version(path: &Path, supported: ClusterVersion) -> Result<(), OpenError> {
         versions::check_recorded(path, supported)
     }
 
@@ -540,6 +541,13 @@ impl Store {
             return DiskPressure::Full;
         }
         self.shared.policy.pressure(&self.shared.sizes())
+    }
+
+    /// Returns the factor by which the caller should reduce the dead objects that it keeps, so that they do not cause disk
+    /// pressure. It is 1 while the space for new data is at least a quarter of the data, and doubles whenever that space halves.
+    #[must_use]
+    pub fn gc_urgency(&self) -> NonZeroU64 {
+        self.shared.policy.gc_urgency(&self.shared.sizes())
     }
 
     /// Sets the total size of the stored objects, as measured by the caller.

@@ -1,4 +1,4 @@
-//! Refuses a store that a newer version of Gramme has written to, before any of its files is changed.
+//! Refuses a store that a newer or an unreleased version of Gramme has written to, before any of its files is changed.
 //!
 //! Opening a store truncates its log and lets the engine rewrite files, and a repair discards what it cannot read.
 //! The rows in the engine cannot be examined without that. The identity file therefore records the highest cluster
@@ -33,14 +33,14 @@ pub(crate) fn check_all(path: &Path, supported: ClusterVersion) -> Result<(), Op
 }
 
 /// Checks the identity file and the manifest of the store in `path`, if there is one.
-pub(crate) fn check_recorded(path: &Path, supported: ClusterVersion) -> Result<(), NewerFormatError> {
+pub(crate) fn check_recorded(path: &Path, supported: ClusterVersion) -> Result<(), OpenError> {
     ignore_corruption(Identity::read(&identity_path(path), supported))?;
     ignore_corruption(Manifest::read(&manifest_path(path)))
 }
 
-fn ignore_corruption<T>(read: Result<T, OpenError>) -> Result<(), NewerFormatError> {
+fn ignore_corruption<T>(read: Result<T, OpenError>) -> Result<(), OpenError> {
     match read {
-        Err(OpenError::NewerFormat(error)) => Err(error),
+        Err(error @ (OpenError::NewerFormat(_) | OpenError::OlderFormat(_))) => Err(error),
         _ => Ok(()),
     }
 }

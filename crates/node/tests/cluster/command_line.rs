@@ -263,7 +263,42 @@ fn endpoint_overrides_the_last_dev_cluster() -> anyhow::Result<()> {
     let by_environment = shell.run_with(&["status", "--json"], b"", &[("GRAMME_ENDPOINT", address)])?;
     let status: serde_json::Value = serde_json::from_slice(&by_environment.stdout)?;
     ensure!(status["node"] == id, "{status}");
-    overdue_backup_is_reported(&dev)
+    overdue_backup_is_reported(&dev)?;
+    backup_to_one_location_does_not_hide_another(&dev)
+}
+
+fn backup_to_one_location_does_not_hide_another(dev: &TestCluster) -> anyhow::Result<()> {
+    const OFFSITE: &str = "s3://offsite/a b&c";
+    let shell = Shell(dev);
+    let warning = || -> anyhow::Result<Option<String>> {
+        let mut checks = dev.http(0).status()?.checks.into_iter();
+        Ok(checks.find(|check| check.code == CheckCode::BackupOverdue).map(|check| check.message))
+    };
+    let record_old = |location: &str| {
+        let started_at_ms = (std::time::UNIX_EPOCH.elapsed()?.as_secs() - 3 * 86_400) * 1_000;
+        let body = serde_json::json!({ "started_at_ms": started_at_ms, "location": location }).to_string();
+        dev.http(0).send("PUT", "/admin/backup/last", gramme_testkit::http::JSON, body.as_bytes())
+    };
+    record_old("\u{1b}[2J")?.assert_status(400)?;
+    record_old(OFFSITE)?.assert_status(204)?;
+
+    let directory = tempfile::tempdir()?;
+    let local = &text(directory.path());
+    shell.run(0, &["backup", local, "--create"])?;
+    ensure!(!shell.run(0, &["last-backup"])?.0.contains(local), "one backup is no schedule");
+    shell.run(0, &["backup", &format!("{local}/.")])?;
+    ensure!(shell.run(0, &["last-backup"])?.0.contains(&format!("{local}: 20")));
+    ensure!(warning()?.is_some_and(|message| message.contains(OFFSITE) && !message.contains(local)));
+
+    shell.run(0, &["last-backup", OFFSITE, "--max-age", "8d"])?;
+    ensure!(warning()?.is_none());
+    shell.run(0, &["last-backup", OFFSITE, "--max-age", "1d"])?;
+    ensure!(warning()?.is_some());
+    ensure!(!shell.run_with(&["last-backup", "s3://other", "--forget"], b"", &[])?.status.success());
+    let (listed, _) = shell.run(0, &["last-backup", OFFSITE, "--forget"])?;
+    ensure!(warning()?.is_none() && listed.contains(local), "{listed}");
+    ensure!(!shell.run(0, &["last-backup", "--forget"])?.0.contains(local));
+    Ok(())
 }
 
 /// Checks the warning about an old backup, and follows each piece of its advice.

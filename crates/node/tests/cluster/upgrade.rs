@@ -2,21 +2,26 @@
 //!
 //! Nodes of both releases must interoperate, and a downgraded node must still have all its data, even if it has to
 //! replay a log that the newer release wrote. The regular test plays both releases with one binary, by enabling the
-//! test-only next version, and also raises the cluster version. `--upgrade-from` uses the binary of an earlier commit.
+//! test-only next version, and also raises the cluster version. `--upgrade-from` uses the binary of an earlier commit, and
+//! data of every kind.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 
 use anyhow::{Context, ensure};
 use gramme_admin::health_check::CheckCode;
+use gramme_base::ClusterVersion;
 use gramme_testkit::http::{HttpResponse, JSON};
 use gramme_testkit::ports::free_port;
 use gramme_testkit::programs::{example, gramme, text};
 use gramme_testkit::redis::RawClient;
 use gramme_testkit::{TestCluster, plan_id, supervise, wait_for};
 use rustix::process::Signal;
+use serde_json::{Value, json};
 use xtask::cluster::parameter;
 
+use super::fixtures::check_reads;
+use super::fixtures::data::{add_index_queries, write_data, write_type_properties};
 use super::lifecycle::hash_files;
 use super::ring::Load;
 
@@ -257,22 +262,48 @@ fn assert_restore_needs_upgrade(
     other.http(0).get(NEW_KEY)?.assert_status(200)?.assert_body(b"new").map(drop)
 }
 
-/// Upgrades a cluster from the binary `previous` and downgrades it again, without raising the cluster version.
+/// Upgrades a cluster from the binary `previous`, downgrades it, upgrades it again, and raises the cluster version.
 fn run_from(previous: &Path, gramme: &Path) -> anyhow::Result<()> {
     println!("upgrading from {} to {}", version(previous)?, version(gramme)?);
     let old = Release::new(previous);
     let new = Release::new(gramme);
-    // Each release replays a log of the other on the first node.
-    let first = [(0, Signal::KILL, new), (0, Signal::KILL, old)];
-    let rolling =
-        [new, old].into_iter().flat_map(|release| (0..NODES).map(move |at| (at, Signal::TERM, release)));
     under_load(old, |dev, load| {
-        first.into_iter().chain(rolling).try_for_each(|(at, signal, release)| {
+        let mut reads = Vec::new();
+        write_type_properties(dev, &mut reads)?;
+        write_all_kinds(dev, "engine", &mut reads)?;
+        let step = |dev: &mut TestCluster, at, signal, release: Release<'_>, reads: &[Value]| {
             println!("restarting node {} with {}", at + 1, release.program.display());
             replace(dev, load, at, signal, release)?;
-            load.wait_for_progress()
-        })
+            load.wait_for_progress()?;
+            check_reads(dev, &json!(reads))
+        };
+        // Each release replays a log of the other on the first node.
+        step(dev, 0, Signal::KILL, new, &reads)?;
+        write_all_kinds(dev, "log", &mut reads)?;
+        add_index_queries(&mut reads);
+        step(dev, 0, Signal::KILL, old, &reads)?;
+        for release in [new, old, new] {
+            (0..NODES).try_for_each(|at| step(dev, at, Signal::TERM, release, &reads))?;
+        }
+
+        let is_latest =
+            |at| dev.http(at).status().is_ok_and(|status| status.cluster_version == ClusterVersion::LATEST.0);
+        if !is_latest(0) {
+            wait_for_check(dev, CheckCode::UpgradePending)?;
+            new.raise_cluster_version(dev)?;
+            wait_for("every node has the new cluster version", || (0..NODES).all(is_latest))?;
+        }
+        check_reads(dev, &json!(reads))?;
+        step(dev, 0, Signal::KILL, new, &reads)
     })
+}
+
+/// Writes one key of every kind under `name`, and adds the reads that check them.
+fn write_all_kinds(dev: &TestCluster, name: &str, reads: &mut Vec<Value>) -> anyhow::Result<()> {
+    let mut same_cluster_reads = Vec::new();
+    write_data(dev, name, reads, &mut same_cluster_reads)?;
+    reads.extend(same_cluster_reads);
+    Ok(())
 }
 
 /// Bootstraps a cluster with the release `first`, and runs `steps` while clients write and verify keys.
