@@ -256,6 +256,8 @@ pub struct UnassignedNode {
     pub id: String,
     pub name: String,
     pub http: String,
+    /// The URL of the node's Redis port, if it has one.
+    pub redis: Option<String>,
     pub version: String,
     pub state: NodeState,
     pub certificate_expires_in_s: Option<u64>,

@@ -160,11 +160,12 @@ pub(crate) fn timeout_error() -> HttpError {
 
 pub(crate) fn render(status: &ClusterStatus, handle: &Handle) -> StatusResponse {
     let unassigned_nodes = status.joined.iter().map(|&(id, state)| {
-        let NodeInfo { name, http, version, cert_expires_at, .. } = node_info(id, status);
+        let NodeInfo { name, http, redis, version, cert_expires_at, .. } = node_info(id, status);
         UnassignedNode {
             id: id.to_string(),
             name,
             http,
+            redis: Some(redis).filter(|url| !url.is_empty()),
             version,
             state: node_state(state),
             certificate_expires_in_s: seconds_until(cert_expires_at),

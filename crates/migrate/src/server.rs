@@ -280,16 +280,15 @@ impl Server {
 pub(crate) struct Observation(Vec<Option<State>>);
 
 impl Observation {
-    /// Returns a doubt if the writes to a cluster matter, and not all of its members have responded.
+    /// Returns a doubt if the writes to a cluster matter, and not all of its nodes have responded.
     fn unobserved_writes(&self, role: Role) -> Option<&'static str> {
-        let members = self
-            .states()
-            .filter(|state| state.is_gramme())
-            .filter_map(|state| state.number("members"))
-            .max()?;
+        let count = |state: &State| {
+            Some(state.number("members")? + state.number("unassigned_nodes").unwrap_or_default())
+        };
+        let nodes = self.states().filter(|state| state.is_gramme()).filter_map(count).max()?;
         let observed: BTreeSet<_> = self.states().map(|state| state.field("run_id")).collect();
-        (role == Role::Source && (observed.len() as u64) < members).then_some(
-            "not all members were reached at a Redis port, so writes would go unnoticed; accept them with \
+        (role == Role::Source && (observed.len() as u64) < nodes).then_some(
+            "not all nodes were reached at a Redis port, so writes would go unnoticed; accept them with \
              --allow-writes, or in an export, name each with --via",
         )
     }

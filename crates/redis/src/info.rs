@@ -207,9 +207,10 @@ fn sections(Session { server, local_addr, .. }: &Session) -> [(&'static str, Str
         (
             "Gramme",
             format!(
-                "gramme_version:{} members:{members} members_down:{down} hints_pending:{} max_collection_bytes:{} \
-                 max_request_bytes:{} database_writes:{}",
+                "gramme_version:{} members:{members} members_down:{down} unassigned_nodes:{} hints_pending:{} \
+                 max_collection_bytes:{} max_request_bytes:{} database_writes:{}",
                 env!("CARGO_PKG_VERSION"),
+                server.handle.shared.unassigned_nodes(),
                 stats.hints_pending,
                 server.handle.shared.budget.max_collection_bytes(),
                 server.handle.shared.memory.max_request_bytes(),

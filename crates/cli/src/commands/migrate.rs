@@ -95,19 +95,21 @@ fn cluster_address(args: &MigrationArgs, endpoint: &Endpoint) -> anyhow::Result<
     Ok(Address { urls, password, ca_files, uses_node_certificate })
 }
 
-/// Returns the Redis URLs of the reachable nodes.
+/// Returns the Redis URLs of the reachable nodes, including those that are not members yet.
 fn advertised_urls(client: &HttpClient) -> anyhow::Result<Vec<String>> {
     let status = client.status()?;
     let mut urls = Vec::new();
-    for node in status.nodes.iter().filter(|node| node.state == NodeState::Alive) {
-        let Some((scheme, address)) = node.redis.as_ref().and_then(|url| url.split_once("://")) else {
+    let members = status.nodes.iter().map(|node| (&node.id, node.state, &node.redis));
+    let unassigned = status.unassigned_nodes.iter().map(|node| (&node.id, node.state, &node.redis));
+    for (id, _, url) in members.chain(unassigned).filter(|(_, state, _)| *state == NodeState::Alive) {
+        let Some((scheme, address)) = url.as_ref().and_then(|url| url.split_once("://")) else {
             continue;
         };
         let Some(mut address) = HostPort::parse(address) else { continue };
         // A node that listens on all interfaces may not know its host. Only that of the contacted node is known here.
         if address.has_ip(IpAddr::is_unspecified) {
             match client.last_address().and_then(HostPort::parse) {
-                Some(contacted) if node.id == status.node => address.host = contacted.host,
+                Some(contacted) if *id == status.node => address.host = contacted.host,
                 _ => continue,
             }
         }

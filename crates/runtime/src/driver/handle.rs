@@ -123,7 +123,12 @@ impl Shared {
     ) -> Self {
         let Config { max_value_bytes, is_rescue_mode, slow_log_threshold_ms, .. } = *config;
         let layout = Arc::new(ring.layout.clone());
-        let snapshot = PeerSnapshot { layout, nodes: BTreeMap::new(), addresses: ring.addresses.clone() };
+        let snapshot = PeerSnapshot {
+            layout,
+            nodes: BTreeMap::new(),
+            unassigned_nodes: 0,
+            addresses: ring.addresses.clone(),
+        };
         let counts = Arc::new(ConnectionCounts::default());
         let rejections = Arc::new(Rejections::default());
         let connections = Connections::new(max_connections, Arc::clone(&counts), Arc::clone(&rejections));
@@ -264,6 +269,11 @@ impl Shared {
     /// Returns the number of members in the cluster.
     pub fn members(&self) -> usize {
         self.peer_snapshot().layout.members().len()
+    }
+
+    /// Returns the number of nodes that are connected, including this one, but are not members. They serve clients too.
+    pub fn unassigned_nodes(&self) -> usize {
+        self.peer_snapshot().unassigned_nodes
     }
 
     /// Updates a worker's copy of the snapshot of peer connections, cluster layout and addresses if a newer

@@ -642,8 +642,10 @@ impl MainWorker {
     /// Publishes the current connections, layout and addresses to all workers.
     pub(super) fn publish(&mut self) {
         let layout = self.worker.replica.layout();
-        let snapshot =
-            PeerSnapshot { layout, nodes: self.peers.connections(), addresses: self.addresses.clone() };
+        let nodes = self.peers.connections();
+        let connected = nodes.keys().copied().chain([self.worker.replica.id()]);
+        let unassigned_nodes = connected.filter(|node| !layout.is_member(*node)).count();
+        let snapshot = PeerSnapshot { layout, nodes, unassigned_nodes, addresses: self.addresses.clone() };
         self.worker.peer_snapshot = Arc::new(snapshot);
         self.worker.shared.set_peer_snapshot(Arc::clone(&self.worker.peer_snapshot));
     }

@@ -371,6 +371,8 @@ pub(super) struct PeerSnapshot {
     /// The cluster layout at the time of the snapshot.
     pub(super) layout: Arc<Layout>,
     pub(super) nodes: BTreeMap<NodeId, PeerConnections>,
+    /// The number of connected nodes, including this one, that are not members.
+    pub(super) unassigned_nodes: usize,
     /// The addresses of all nodes, for clients.
     pub(super) addresses: Vec<(NodeId, Vec<String>)>,
 }

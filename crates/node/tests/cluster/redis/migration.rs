@@ -244,6 +244,25 @@ fn export_detects_writes_through_other_interfaces_and_nodes() -> anyhow::Result<
     Ok(())
 }
 
+#[test]
+fn export_detects_writes_through_node_that_is_not_member() -> anyhow::Result<()> {
+    supervise!();
+    let mut cluster = TestCluster::builder(1).plaintext().start()?;
+    cluster.join_node()?;
+    let http = cluster.http(1);
+    let delete = move || http.send("DELETE", "/types/redis/buckets/0/keys/k", &[], b"");
+    wait_for("the new node serves clients", || delete().is_ok_and(|response| response.status < 500))?;
+    let export = |url: &str, options: &[&str], code| {
+        expect_exit(command(&cluster, &["export", "--to", url]).args(options), code)
+    };
+    let url = start_fake_redis("", "", || ())?;
+    export(&url, &[], 0)?;
+    ensure!(export(&url, &[&format!("--via=redis://{}", cluster.redis(0))], 4)?.contains("name each with --via"));
+    let url = start_fake_redis("", "", move || drop(delete()))?;
+    ensure!(export(&url, &[], 4)?.contains("received writes"));
+    Ok(())
+}
+
 /// `SCAN` repairs only the keys on which a majority disagrees, and the export then reads them through all nodes.
 #[test]
 fn export_fails_until_members_have_caught_up() -> anyhow::Result<()> {
