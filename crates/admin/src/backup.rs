@@ -14,18 +14,24 @@ use crate::users::PutUserRequest;
 pub type SavedUsers = BTreeMap<String, PutUserRequest>;
 
 /// The body of `PUT /admin/backup/last`, which records a complete backup.
-#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct LastBackup {
     /// The Unix time at which the backup started, in milliseconds, by a node's clock.
     pub started_at_ms: u64,
+    /// The location, if it is to be monitored separately. That needs cluster version 2.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub location: Option<String>,
 }
 
 /// The body of `PUT /admin/backup/max-age`, which sets the age from which the last backup is overdue.
-#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct BackupMaxAge {
     pub seconds: NonZeroU64,
+    /// The location to which the age applies, or `None` for all that have no age of their own.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub location: Option<String>,
 }
 
 /// The response to `GET /admin/backup/start`, which waits until the owners have all writes that were acknowledged before the

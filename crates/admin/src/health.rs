@@ -17,8 +17,8 @@ use crate::health_check::{CheckCode, HealthCheck, Severity};
 use crate::index::BuildState;
 use crate::names::NodeNames;
 use crate::status::{
-    Degradation, DiskPressure, ExcessiveQuorum, HintStatus, IndexBuilds, LargeCollection, LargeGroup,
-    MemberStatus, NodeState, PendingRepair, StatusResponse, UnassignedNode,
+    BackupStatus, Degradation, DiskPressure, ExcessiveQuorum, HintStatus, IndexBuilds, LargeCollection,
+    LargeGroup, LocationStatus, MemberStatus, NodeState, PendingRepair, StatusResponse, UnassignedNode,
 };
 
 const RESCUE_MODE_MESSAGE: &str = "this node is running in rescue mode, only so that its data can be backed up. Run `gramme backup saved \
@@ -201,22 +201,34 @@ fn expired_secret(status: &StatusResponse) -> Option<HealthCheck> {
 
 /// Reports that backups have stopped. A cluster that never had one is not expected to have any.
 fn overdue_backup(status: &StatusResponse) -> Option<HealthCheck> {
-    let message = match status.last_backup?.age_s {
-        Some(age_s) if age_s <= status.backup_max_age_s => return None,
-        Some(age_s) => format!(
-            "the last complete backup started {} ago, and the maximum age is {}. Check the job that runs `gramme \
-             backup`. If it runs less often, run `gramme last-backup --max-age DURATION`. If you no longer take \
-             backups, run `gramme last-backup --forget`.",
-            format_duration(Duration::from_secs(age_s)),
-            format_duration(Duration::from_secs(status.backup_max_age_s))
-        ),
-        None => {
-            "the last complete backup is dated in the future, so its age is unknown. Check the clocks of the \
-                 nodes, and take a backup."
-                .to_owned()
-        }
+    let locations = &status.backup_locations;
+    let describe = |monitored: &LocationStatus| {
+        describe_overdue_backup(Some(&monitored.location), monitored.last_backup, monitored.max_age_s)
     };
-    Some(HealthCheck::new(CheckCode::BackupOverdue, message))
+    let messages: Vec<_> = match locations.is_empty() {
+        true => Vec::from_iter(describe_overdue_backup(None, status.last_backup?, status.backup_max_age_s)),
+        false => locations.iter().filter_map(describe).collect(),
+    };
+    (!messages.is_empty()).then(|| HealthCheck::new(CheckCode::BackupOverdue, messages.join("\n")))
+}
+
+fn describe_overdue_backup(location: Option<&str>, backup: BackupStatus, max_age_s: u64) -> Option<String> {
+    let to_location = location.map(|location| format!(" to {location}")).unwrap_or_default();
+    let argument = if location.is_some() { " LOCATION" } else { "" };
+    match backup.age_s {
+        Some(age_s) if age_s <= max_age_s => None,
+        Some(age_s) => Some(format!(
+            "the last complete backup{to_location} started {} ago, and the maximum age is {}. Check the job that runs \
+             `gramme backup`. If it runs less often, run `gramme last-backup{argument} --max-age DURATION`. If you no \
+             longer take these backups, run `gramme last-backup{argument} --forget`.",
+            format_duration(Duration::from_secs(age_s)),
+            format_duration(Duration::from_secs(max_age_s))
+        )),
+        None => Some(format!(
+            "the last complete backup{to_location} is dated in the future, so its age is unknown. Check the clocks of \
+             the nodes, and take a backup."
+        )),
+    }
 }
 
 fn format_days(seconds: u64) -> String {
@@ -936,7 +948,7 @@ mod tests {
     fn old_or_future_backup_is_warning() {
         let overdue = vec![CheckCode::BackupOverdue];
         for (age_s, expected) in [(Some(60), vec![]), (Some(61), overdue.clone()), (None, overdue)] {
-            let last_backup = Some(crate::status::BackupStatus { started_at_ms: 1, age_s });
+            let last_backup = Some(BackupStatus { started_at_ms: 1, age_s });
             let mut status = StatusResponse { last_backup, backup_max_age_s: 60, ..three_nodes() };
             evaluate(&mut status, true);
             assert_eq!((codes(&status), status.healthy), (expected, true));

@@ -78,6 +78,9 @@ pub struct StatusResponse {
     pub last_backup: Option<BackupStatus>,
     /// The age from which the last backup is overdue, in seconds.
     pub backup_max_age_s: u64,
+    /// The last complete backup of each location that is monitored separately.
+    #[serde(default)]
+    pub backup_locations: Vec<LocationStatus>,
     /// The time until the earliest expiry of any user's secret, in seconds.
     pub secret_expires_in_s: Option<u64>,
     /// The time since the latest expiry of any user's secret, in seconds.
@@ -117,18 +120,15 @@ impl StatusResponse {
         lowest.filter(|lowest| *lowest > self.cluster_version)
     }
 
-    /// Describes the start time and the age of the last complete backup in one line.
-    pub fn describe_last_backup(&self) -> String {
-        let description = match self.last_backup {
-            None => "none".to_owned(),
-            Some(BackupStatus { age_s: None, .. }) => "dated in the future".to_owned(),
-            Some(BackupStatus { started_at_ms, age_s: Some(age_s) }) => {
-                let time = UNIX_EPOCH + Duration::from_millis(started_at_ms.min(MAX_EXPIRY_MS));
-                let age = format_duration(Duration::from_secs(age_s));
-                format!("{} ({age} ago)", humantime::format_rfc3339_seconds(time))
-            }
-        };
-        format!("last complete backup: {description}")
+    /// Describes the last complete backup in one line, and that of each monitored location in another.
+    pub fn describe_last_backups(&self) -> Vec<String> {
+        let latest = self.last_backup.map_or_else(|| "none".to_owned(), |backup| backup.to_string());
+        let locations =
+            self.backup_locations.iter().map(|LocationStatus { location, last_backup, max_age_s }| {
+                let max_age = format_duration(Duration::from_secs(*max_age_s));
+                format!("last complete backup to {location}: {last_backup}, maximum age {max_age}")
+            });
+        [format!("last complete backup: {latest}")].into_iter().chain(locations).collect()
     }
 
     /// Formats a member's release, followed by its supported version while an upgrade is in progress.
@@ -366,6 +366,24 @@ pub struct BackupStatus {
     pub started_at_ms: u64,
     /// The time since the backup started, or `None` if a wrong clock has dated it in the future.
     pub age_s: Option<u64>,
+}
+
+impl fmt::Display for BackupStatus {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Some(age_s) = self.age_s else { return f.write_str("dated in the future") };
+        let time = UNIX_EPOCH + Duration::from_millis(self.started_at_ms.min(MAX_EXPIRY_MS));
+        let age = format_duration(Duration::from_secs(age_s));
+        write!(f, "{} ({age} ago)", humantime::format_rfc3339_seconds(time))
+    }
+}
+
+/// A backup location that is monitored separately.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct LocationStatus {
+    pub location: String,
+    pub last_backup: BackupStatus,
+    /// The age from which the last backup is overdue, in seconds.
+    pub max_age_s: u64,
 }
 
 /// The progress of a running scrub, in partitions.

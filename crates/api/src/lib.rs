@@ -16,7 +16,10 @@ pub use hashed_key::{
     HashedKey, LEAF_BITS, MAX_SHARDS, Namespace, ScanBound, digest_of, is_within, leaf_bits, leaf_range,
     origin_partition, ring_slice, shard_of,
 };
-pub use last_backup::{BACKUP_MAX_AGE, DEFAULT_BACKUP_MAX_AGE_SECS, LAST_BACKUP, backup_age_secs};
+pub use last_backup::{
+    BACKUP_MAX_AGE, DEFAULT_BACKUP_MAX_AGE_SECS, LAST_BACKUP, LocationBackup, MAX_BACKUP_LOCATIONS,
+    backup_age_secs,
+};
 pub use pattern_change::{PATTERN_CHANGE, PatternChange};
 pub use properties::{
     BACKGROUND, BucketDurability, BucketProperties, CoordinatorScope, DEFAULT_TYPE, LWW_TYPE,

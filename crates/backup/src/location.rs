@@ -120,6 +120,20 @@ impl Location {
         Self::open(text)
     }
 
+    /// Returns a name that does not depend on how the location was written, or on the current directory.
+    ///
+    /// # Errors
+    /// Fails if the directory no longer exists.
+    pub fn canonical_name(&self) -> anyhow::Result<String> {
+        Ok(match &self.storage {
+            Storage::Local(_) => std::fs::canonicalize(format!("{}/", self.text))?.display().to_string(),
+            Storage::S3(s3::Bucket { endpoint: None, .. }) => self.text.clone(),
+            Storage::S3(s3::Bucket { endpoint: Some(endpoint), .. }) => {
+                format!("{} at {endpoint}", self.text)
+            }
+        })
+    }
+
     fn store(&self) -> &dyn ObjectStore {
         match &self.storage {
             Storage::Local(store) => store,

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use gramme_config::exit::{USAGE, exit_error};
 use http_body_util::BodyExt;
-use object_store::aws::{AmazonS3, AmazonS3Builder, Checksum};
+use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey, Checksum};
 use object_store::client::{
     HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse, HttpService,
 };
@@ -56,6 +56,8 @@ const TEMPORARY_CODES: [&str; 9] = [
 #[derive(Debug)]
 pub(crate) struct Bucket {
     pub(crate) store: AmazonS3,
+    /// The URL of the service, unless it is Amazon's.
+    pub(crate) endpoint: Option<String>,
     store_with_checksums: AmazonS3,
     omits_checksums: AtomicBool,
     service: Arc<ServiceState>,
@@ -126,6 +128,9 @@ pub(crate) async fn connect(bucket: &str, prefix: &Path) -> anyhow::Result<Bucke
         .with_bucket_name(bucket)
         .with_http_connector(connector)
         .with_disable_bulk_delete(true);
+    let endpoint = [AmazonS3ConfigKey::S3Endpoint, AmazonS3ConfigKey::Endpoint]
+        .iter()
+        .find_map(|key| builder.get_config_value(key));
     let invalid = |error| exit_error(USAGE, format!("{error}{ADVICE}"));
     let mut listed = builder.clone().build().map_err(invalid)?.list_with_delimiter(Some(prefix)).await;
 
@@ -138,7 +143,7 @@ pub(crate) async fn connect(bucket: &str, prefix: &Path) -> anyhow::Result<Bucke
     }
     listed.map_err(|error| anyhow::anyhow!("cannot list s3://{bucket}/{prefix}: {error}{ADVICE}"))?;
     let store_with_checksums = builder.with_checksum_algorithm(Checksum::SHA256).build().map_err(invalid)?;
-    Ok(Bucket { store, store_with_checksums, omits_checksums: AtomicBool::new(false), service })
+    Ok(Bucket { store, endpoint, store_with_checksums, omits_checksums: AtomicBool::new(false), service })
 }
 
 /// Returns the certificates in the file `AWS_CA_BUNDLE`, or the built-in ones if the variable is not set.

@@ -161,7 +161,7 @@ pub(crate) enum Command {
     /// Show the time of the last complete backup, or control the warning about its age
     ///
     /// After the first complete backup, `gramme status` warns with `backup-overdue` when the last one is older than
-    /// the maximum age. The options apply to the whole cluster, and need the role admin.
+    /// the maximum age. Each location is monitored separately from its second backup on. The options need the role admin.
     LastBackup(LastBackupArgs),
     /// Print the values of a cluster or a backup as JSON Lines, or copy the Redis databases to a Redis server
     ///
@@ -673,6 +673,8 @@ pub(crate) struct StatusArgs {
 
 #[derive(Debug, Args)]
 pub(crate) struct LastBackupArgs {
+    /// The only location to which the options apply, as this command lists it
+    pub(crate) location: Option<String>,
     #[command(flatten)]
     pub(crate) endpoint: Endpoint,
     /// Set the maximum age, such as 3h for hourly or 8d for weekly backups. It is 36h in a new cluster

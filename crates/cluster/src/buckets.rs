@@ -20,9 +20,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 use gramme_api::{
     Access, BACKGROUND, BACKUP_MAX_AGE, BucketProperties, CoordinatorScope, DEFAULT_BACKUP_MAX_AGE_SECS,
-    DEFAULT_TYPE, INDEXES, INTERNAL_BUCKET_PREFIX, LAST_BACKUP, LWW_TYPE, MAX_BACKGROUND_MIB_PER_SEC,
-    PATTERN_CHANGE, PatternChange, PropertiesChange, PropertiesError, PropertiesPatch, Role, Scope,
-    StrictKeys, USERS, User, Users, backup_age_secs,
+    DEFAULT_TYPE, INDEXES, INTERNAL_BUCKET_PREFIX, LAST_BACKUP, LWW_TYPE, LocationBackup,
+    MAX_BACKGROUND_MIB_PER_SEC, MAX_BACKUP_LOCATIONS, PATTERN_CHANGE, PatternChange, PropertiesChange,
+    PropertiesError, PropertiesPatch, Role, Scope, StrictKeys, USERS, User, Users, backup_age_secs,
 };
 use gramme_base::{ClusterVersion, Codec, DecodeError};
 use gramme_index::{Definition, Index, IndexName, MAX_INDEXES, MAX_INDEXES_PER_BUCKET};
@@ -101,6 +101,7 @@ impl Codec for MetadataRecord {
 
     fn required_version(&self) -> ClusterVersion {
         match &self.content {
+            _ if self.scope.is_backup_location() => ClusterVersion::SECOND,
             Content::Properties(patch) => patch.required_version(),
             Content::PatternChange(change) => change.required_version().max(ClusterVersion::SECOND),
             Content::User(user) => user.required_version(),
@@ -144,6 +145,10 @@ impl MetadataRecord {
         if let Content::LastBackup(time) = self.content { time } else { None }
     }
 
+    const fn backup_max_age_secs(&self) -> Option<u64> {
+        if let Content::BackupMaxAge(age) = self.content { Some(age) } else { None }
+    }
+
     pub(crate) fn to_version(&self) -> PropertiesVersion {
         PropertiesVersion { scope: self.scope.to_bytes(), version: self.version, tiebreaker: self.tiebreaker }
     }
@@ -168,6 +173,8 @@ pub struct Buckets {
     indexes: BTreeMap<Bytes, MetadataRecord>,
     /// The records of the [`CLUSTER_TYPES`], by type.
     cluster: BTreeMap<String, MetadataRecord>,
+    /// The records about single backup locations.
+    backup_locations: BTreeMap<Scope, MetadataRecord>,
     /// The `strict_keys` properties of the records in `types`.
     strict_keys: StrictKeys,
     digest: u64,
@@ -193,6 +200,7 @@ impl Buckets {
             users: BTreeMap::new(),
             indexes: BTreeMap::new(),
             cluster: BTreeMap::new(),
+            backup_locations: BTreeMap::new(),
             strict_keys: StrictKeys::default(),
             digest: 0,
         }
@@ -257,10 +265,24 @@ impl Buckets {
 
     /// Returns the age in seconds from which the last backup is overdue.
     pub fn backup_max_age_secs(&self) -> u64 {
-        match self.cluster.get(BACKUP_MAX_AGE).map(|record| &record.content) {
-            Some(Content::BackupMaxAge(age)) => *age,
-            _ => DEFAULT_BACKUP_MAX_AGE_SECS,
-        }
+        self.cluster
+            .get(BACKUP_MAX_AGE)
+            .and_then(MetadataRecord::backup_max_age_secs)
+            .unwrap_or(DEFAULT_BACKUP_MAX_AGE_SECS)
+    }
+
+    /// Returns the last backup of each location that is monitored separately.
+    pub fn backup_locations(&self) -> Vec<LocationBackup> {
+        let describe = |record: &MetadataRecord| {
+            let started_at_ms = record.last_backup_ms()?;
+            let location = String::from_utf8_lossy(record.scope.bucket.as_ref()?).into_owned();
+            let own = self.record(&Scope::backup_max_age(Some(&location)));
+            let max_age_secs = own
+                .and_then(MetadataRecord::backup_max_age_secs)
+                .unwrap_or_else(|| self.backup_max_age_secs());
+            Some(LocationBackup { location, started_at_ms, max_age_secs })
+        };
+        self.backup_locations.values().filter_map(describe).collect()
     }
 
     /// Returns the patterns of all Redis databases, or `None` if this node has not received the records yet.
@@ -296,6 +318,9 @@ impl Buckets {
         if scope.bucket_type == INDEXES {
             return self.indexes.get(scope.bucket.as_ref()?);
         }
+        if scope.is_backup_location() {
+            return self.backup_locations.get(scope);
+        }
         let Some(type_entry) = self.types.get(&scope.bucket_type) else {
             return self.cluster.get(&scope.bucket_type);
         };
@@ -313,6 +338,7 @@ impl Buckets {
             .chain(self.users.values())
             .chain(self.indexes.values())
             .chain(self.cluster.values())
+            .chain(self.backup_locations.values())
     }
 
     /// Returns a bucket or bucket type that has a quorum above `replicas`, if any.
@@ -403,6 +429,9 @@ impl Buckets {
             (Some(type_entry), None) => type_entry.record.replace(record),
             (None, Some(user)) if record.scope.bucket_type == USERS => self.users.insert(user, record),
             (None, Some(name)) if record.scope.bucket_type == INDEXES => self.indexes.insert(name, record),
+            (None, Some(_)) if record.scope.is_backup_location() => {
+                self.backup_locations.insert(record.scope.clone(), record)
+            }
             (None, None) if CLUSTER_TYPES.contains(&record.scope.bucket_type.as_str()) => {
                 self.cluster.insert(record.scope.bucket_type.clone(), record)
             }
@@ -464,11 +493,18 @@ impl Buckets {
                 }
                 Content::BackgroundLimit(*limit)
             }
-            PropertiesChange::RecordBackup { started_at_ms, now_ms } if *scope == Scope::last_backup() => {
+            PropertiesChange::RecordBackup { started_at_ms, now_ms } if scope.bucket_type == LAST_BACKUP => {
+                let locations = self.backup_locations.keys().filter(|other| other.bucket_type == LAST_BACKUP);
+                if newest.is_none() && scope.bucket.is_some() && locations.count() >= MAX_BACKUP_LOCATIONS {
+                    return Err(PropertiesError::Invalid(format!(
+                        "a cluster can monitor {MAX_BACKUP_LOCATIONS} locations, including forgotten ones, so this one is \
+                         not monitored separately. Reuse the name of an earlier location"
+                    )));
+                }
                 Content::LastBackup(Some(later_backup(newest, *started_at_ms, *now_ms)?))
             }
-            PropertiesChange::ForgetBackup if *scope == Scope::last_backup() => Content::LastBackup(None),
-            PropertiesChange::BackupMaxAge(age) if *scope == Scope::backup_max_age() => {
+            PropertiesChange::ForgetBackup if scope.bucket_type == LAST_BACKUP => Content::LastBackup(None),
+            PropertiesChange::BackupMaxAge(age) if scope.bucket_type == BACKUP_MAX_AGE => {
                 Content::BackupMaxAge(*age)
             }
             PropertiesChange::AnnouncePatterns(change) if *scope == Scope::pattern_change() => {
@@ -847,8 +883,8 @@ mod tests {
     #[test]
     fn last_backup_moves_back_only_from_future() {
         let mut buckets = Buckets::initial();
-        let scope = Scope::last_backup();
-        change(&mut buckets, &Scope::backup_max_age(), &PropertiesChange::BackupMaxAge(9));
+        let scope = Scope::last_backup(None);
+        change(&mut buckets, &Scope::backup_max_age(None), &PropertiesChange::BackupMaxAge(9));
         for (next, expected) in [
             (backup(2_000, 3_000), Some(2_000)),
             (backup(1_000, 3_000), Some(2_000)),
@@ -870,9 +906,24 @@ mod tests {
     }
 
     #[test]
+    fn backup_locations_need_second_version_and_are_limited() {
+        let mut buckets = Buckets::initial();
+        let scope = |number: usize| Scope::last_backup(Some(&format!("/{number}")));
+        for number in 0..MAX_BACKUP_LOCATIONS {
+            change(&mut buckets, &scope(number), &backup(1_000, 1_000));
+        }
+        assert!(buckets.records().all(|record| record.required_version() == ClusterVersion::SECOND));
+        assert!(
+            buckets.next_record(&scope(MAX_BACKUP_LOCATIONS), None, &backup(1_000, 1_000), 1, 3).is_err()
+        );
+        change(&mut buckets, &scope(0), &backup(2_000, 2_000));
+        assert_eq!(buckets.backup_locations()[0].started_at_ms, 2_000);
+    }
+
+    #[test]
     fn later_backup_wins_from_node_that_missed_records() {
         let mut buckets = Buckets::initial();
-        let scope = Scope::last_backup();
+        let scope = Scope::last_backup(None);
         for time in [1_000, 2_000] {
             change(&mut buckets, &scope, &backup(time, time));
         }

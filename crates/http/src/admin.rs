@@ -13,12 +13,12 @@ use gramme_admin::health;
 use gramme_admin::recovery::{RecoveryGroup, RecoveryStatus};
 use gramme_admin::status::{
     BackgroundRate, BackupStatus, Degradation, DiskPressure, ExcessiveQuorum, ExchangeStatus, HintStatus,
-    LargeCollection, LargeGroup, MemberStatus, NodeState, PendingRepair, ReceivingStatus, ScrubStatus,
-    StatusResponse, UnassignedNode,
+    LargeCollection, LargeGroup, LocationStatus, MemberStatus, NodeState, PendingRepair, ReceivingStatus,
+    ScrubStatus, StatusResponse, UnassignedNode,
 };
 use gramme_api::{
-    ClientRequest, ClusterStatus, Login, NodeStatus, RecoveringPartition, Response as NodeResponse,
-    backup_age_secs,
+    ClientRequest, ClusterStatus, LocationBackup, Login, NodeStatus, RecoveringPartition,
+    Response as NodeResponse, backup_age_secs,
 };
 use gramme_config::time::unix_time;
 use gramme_connections::registry::Credential;
@@ -217,6 +217,11 @@ pub(crate) fn render(status: &ClusterStatus, handle: &Handle) -> StatusResponse 
         }),
         last_backup: status.last_backup_ms.map(|started_at_ms| backup_status(started_at_ms, handle)),
         backup_max_age_s: status.backup_max_age_secs,
+        backup_locations: status
+            .backup_locations
+            .iter()
+            .map(|backup| location_status(backup, handle))
+            .collect(),
         secret_expires_in_s: users.as_ref().and_then(|users| users.next_expiry_secs()),
         secret_expired_ago_s: users.as_ref().and_then(|users| users.last_expiry_secs()),
         shared_secret: users
@@ -229,6 +234,14 @@ pub(crate) fn render(status: &ClusterStatus, handle: &Handle) -> StatusResponse 
     };
     health::evaluate(&mut response, status.is_healthy());
     response
+}
+
+fn location_status(backup: &LocationBackup, handle: &Handle) -> LocationStatus {
+    LocationStatus {
+        location: backup.location.clone(),
+        last_backup: backup_status(backup.started_at_ms, handle),
+        max_age_s: backup.max_age_secs,
+    }
 }
 
 fn backup_status(started_at_ms: u64, handle: &Handle) -> BackupStatus {

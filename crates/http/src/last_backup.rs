@@ -3,34 +3,35 @@
 use axum_core::body::Body;
 use axum_core::response::Response;
 use gramme_admin::backup::{BackupMaxAge, LastBackup};
-use gramme_api::{ClientRequest, PropertiesChange, PropertiesError, Response as NodeResponse, Scope};
+use gramme_api::{
+    ClientRequest, ClusterStatus, PropertiesChange, PropertiesError, Response as NodeResponse, Scope,
+};
 use gramme_runtime::driver::Handle;
 use hyper::http::StatusCode;
 use hyper::http::request::Parts;
 
 use crate::body::empty;
 use crate::error::HttpError;
-use crate::props;
 use crate::ring::parse;
+use crate::{params, props};
 
 /// The time for which the record of a backup waits for unreachable nodes, in milliseconds.
 const RECORD_TIMEOUT_MS: u32 = 1_000;
+/// The maximum length of a location's name, in bytes.
+const MAX_LOCATION_BYTES: usize = 1_024;
 
-/// Records a complete backup. Succeeds once this node has stored its time or a later one, because a backup can be
-/// complete while a node is down. That node receives the record when it returns.
+/// Records a complete backup.
 pub(crate) async fn put(handle: &Handle, parts: &Parts, body: &mut Body) -> Result<Response, HttpError> {
-    let LastBackup { started_at_ms } = parse(handle, parts, body).await?;
-    let now_ms = handle.shared.clock.unix_time().as_millis() as u64;
-    let scope = Scope::last_backup();
-    let change = PropertiesChange::RecordBackup { started_at_ms, now_ms };
-    let request = ClientRequest::SetProperties { scope, change, timeout_ms: RECORD_TIMEOUT_MS };
-    let Some(NodeResponse::SetProperties(result)) = handle.request(request).await else {
-        return Err(HttpError::shutting_down(true));
-    };
-    let is_stored = matches!(result, Err(PropertiesError::Unacknowledged { .. } | PropertiesError::Conflict))
-        && last_backup_ms(handle).await >= Some(started_at_ms);
-    if !is_stored {
-        result?;
+    let LastBackup { started_at_ms, location } = parse(handle, parts, body).await?;
+    let is_valid =
+        |name: &str| (1..=MAX_LOCATION_BYTES).contains(&name.len()) && !name.contains(char::is_control);
+    if !location.as_deref().is_none_or(is_valid) {
+        let reason = format!("location: expected 1 to {MAX_LOCATION_BYTES} bytes without control characters");
+        return Err(HttpError::bad_request("bad-body", reason));
+    }
+    record(handle, None, started_at_ms).await?;
+    if let Some(location) = &location {
+        record(handle, Some(location), started_at_ms).await?;
     }
     Ok(empty(StatusCode::NO_CONTENT))
 }
@@ -54,8 +55,39 @@ async fn status(handle: &Handle) -> Result<Box<ClusterStatus>, HttpError> {
     }
 }
 
+fn last_backup_ms(status: &ClusterStatus, location: Option<&str>) -> Option<u64> {
+    let Some(location) = location else { return status.last_backup_ms };
+    let backup = status.backup_locations.iter().find(|backup| backup.location == location)?;
+    Some(backup.started_at_ms)
+}
+
+/// Fails if `location` is set, but is not monitored separately.
+async fn check_monitored(handle: &Handle, location: Option<&str>) -> Result<(), HttpError> {
+    if location.is_none() || last_backup_ms(&*status(handle).await?, location).is_some() {
+        return Ok(());
+    }
+    let reason =
+        "no location with this name is monitored; nothing was changed. `gramme last-backup` lists the names";
+    Err(HttpError::bad_request("bad-parameter", reason))
+}
+
+/// Forgets the last backup to the location that the query names, or else all backups.
 pub(crate) async fn delete(handle: &Handle, parts: &Parts) -> Result<Response, HttpError> {
-    props::change(handle, Scope::last_backup(), parts, PropertiesChange::ForgetBackup).await
+    let forget = |location: Option<&str>| {
+        props::change(handle, Scope::last_backup(location), parts, PropertiesChange::ForgetBackup)
+    };
+    if let Some((_, name)) = params::pairs(&parts.uri).find(|(name, _)| *name == "location") {
+        let location = String::from_utf8_lossy(&name);
+        check_monitored(handle, Some(&location)).await?;
+        return forget(Some(&location)).await;
+    }
+    let status = status(handle).await?;
+    // While a node is down, each change reports that, but still takes effect.
+    let mut result = forget(None).await;
+    for backup in &status.backup_locations {
+        result = result.and(forget(Some(&backup.location)).await);
+    }
+    result
 }
 
 pub(crate) async fn put_max_age(
@@ -63,6 +95,8 @@ pub(crate) async fn put_max_age(
     parts: &Parts,
     body: &mut Body,
 ) -> Result<Response, HttpError> {
-    let BackupMaxAge { seconds } = parse(handle, parts, body).await?;
-    props::change(handle, Scope::backup_max_age(), parts, PropertiesChange::BackupMaxAge(seconds.get())).await
+    let BackupMaxAge { seconds, location } = parse(handle, parts, body).await?;
+    check_monitored(handle, location.as_deref()).await?;
+    let scope = Scope::backup_max_age(location.as_deref());
+    props::change(handle, scope, parts, PropertiesChange::BackupMaxAge(seconds.get())).await
 }

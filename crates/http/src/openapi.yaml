@@ -526,11 +526,19 @@ paths:
             schema:
               type: object
               required: [started_at_ms]
-              properties: { started_at_ms: { type: integer, minimum: 0, description: Unix time in milliseconds } }
+              properties:
+                started_at_ms: { type: integer, minimum: 0, description: Unix time in milliseconds }
+                location: { type: string, description: The location to monitor separately. It needs cluster version 2 }
       responses:
         "204": { description: This node has stored this time or a later one }
         default: { $ref: "#/components/responses/error" }
-    delete: { operationId: forgetBackup, tags: [cluster], summary: Forget the last backup, responses: *done }
+    delete:
+      operationId: forgetBackup
+      tags: [cluster]
+      summary: Forget the last backups
+      parameters:
+        - { name: location, in: query, description: The only location to forget, schema: { type: string } }
+      responses: *done
   /admin/backup/max-age:
     put:
       operationId: setBackupMaxAge
@@ -539,7 +547,13 @@ paths:
       requestBody:
         required: true
         content:
-          application/json: { schema: { type: object, required: [seconds], properties: { seconds: { type: integer, minimum: 1 } } } }
+          application/json:
+            schema:
+              type: object
+              required: [seconds]
+              properties:
+                seconds: { type: integer, minimum: 1 }
+                location: { type: string, description: The only location to which the age applies }
       responses: *done
   /admin/backup/start:
     get:
@@ -860,13 +874,17 @@ components:
         partitions: { type: integer }
         layout_version: { type: integer }
         cluster_version: { type: integer, description: The version that selects the formats that nodes send and store }
-        last_backup:
+        last_backup: &backup
           type: [object, "null"]
           description: The last complete backup
           properties:
             started_at_ms: { type: integer, description: Unix time in milliseconds }
             age_s: { type: [integer, "null"], description: Null if the backup is dated in the future }
         backup_max_age_s: { type: integer, description: The age from which the last backup is overdue }
+        backup_locations:
+          type: array
+          description: The locations that are monitored separately
+          items: { type: object, properties: { location: { type: string }, last_backup: *backup, max_age_s: { type: integer } } }
         nodes: { type: array, items: { $ref: "#/components/schemas/Node" } }
     HealthCheck:
       type: object

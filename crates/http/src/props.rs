@@ -114,7 +114,7 @@ pub(crate) async fn change(
 }
 
 /// Stores a change on all nodes, without checking it against the existing keys. Fails if this node is stopping.
-async fn store(
+pub(crate) async fn store(
     handle: &Handle,
     scope: Scope,
     change: PropertiesChange,

@@ -117,6 +117,7 @@ impl GlobalStep<'_> {
             background: (cx.throttle.rate(), cx.throttle.max_rate()),
             last_backup_ms: cluster.buckets.last_backup_ms(),
             backup_max_age_secs: cluster.buckets.backup_max_age_secs(),
+            backup_locations: cluster.buckets.backup_locations(),
             scrub: scrubs.reduce(ScrubProgress::merge),
             gc_pending: sum(|shard| shard.cx.stats.gc_keys_pending),
             gc_lag_us: self.shards().map(|shard| shard.cx.stats.gc_lag_us).max().unwrap_or_default(),

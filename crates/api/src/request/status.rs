@@ -76,6 +76,8 @@ pub struct ClusterStatus {
     pub last_backup_ms: Option<u64>,
     /// The age from which the last backup is overdue, in seconds.
     pub backup_max_age_secs: u64,
+    /// The locations that are monitored separately, ordered by name.
+    pub backup_locations: Vec<crate::LocationBackup>,
     /// The progress of the running scrub, if any.
     pub scrub: Option<ScrubProgress>,
     /// The number of keys that can be garbage-collected once every owner has seen their deletion or update.

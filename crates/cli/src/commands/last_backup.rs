@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use anyhow::ensure;
 use gramme_admin::backup::BackupMaxAge;
+use gramme_admin::sanitize::encode_segment;
 use gramme_config::time::{ceil_secs, format_duration};
 
 use crate::cli::LastBackupArgs;
@@ -19,12 +20,17 @@ pub(crate) fn run(args: &LastBackupArgs) -> anyhow::Result<()> {
         Ok(())
     };
     if let Some(seconds) = args.max_age.map(ceil_secs).and_then(NonZeroU64::new) {
-        change("PUT", "/admin/backup/max-age", serde_json::to_vec(&BackupMaxAge { seconds })?)?;
+        let body = BackupMaxAge { seconds, location: args.location.clone() };
+        change("PUT", "/admin/backup/max-age", serde_json::to_vec(&body)?)?;
     }
     if args.forget {
-        change("DELETE", "/admin/backup/last", Vec::new())?;
+        let query =
+            args.location.as_ref().map(|name| format!("?location={}", encode_segment(name.as_bytes())));
+        change("DELETE", &format!("/admin/backup/last{}", query.unwrap_or_default()), Vec::new())?;
     }
     let status = client.status()?;
     let max_age = format_duration(Duration::from_secs(status.backup_max_age_s));
-    write_stdout(format!("{}\nmaximum age: {max_age}\n", status.describe_last_backup()).as_bytes())
+    write_stdout(
+        format!("{}\nmaximum age: {max_age}\n", status.describe_last_backups().join("\n")).as_bytes(),
+    )
 }

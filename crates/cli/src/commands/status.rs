@@ -165,8 +165,10 @@ fn render(status: &StatusResponse) -> String {
             Severity::Info => notes += &format!("\n{check}\n"),
         }
     }
-    let backup =
-        status.last_backup.map(|_| format!("\n{}\n", status.describe_last_backup())).unwrap_or_default();
+    let backup = status
+        .last_backup
+        .map(|_| format!("\n{}\n", status.describe_last_backups().join("\n")))
+        .unwrap_or_default();
     format!(
         "{health}cluster {}: N={} R={} W={}, layout version {}, {} partitions, cluster version {}\n{}\n{backup}{notes}",
         status.cluster,

@@ -171,7 +171,7 @@ fn partitions(ring: &RingHealth, reports: &ClusterStatus, status: &StatusRespons
                 "Each key belongs to one partition, which is stored on " (replicas) " of the nodes. In the bucket type "
                 code { "default" } ", a read waits for " (r) " of them and a write for " (w) "."
             }
-            p.hint { (status.describe_last_backup()) }
+            @for line in status.describe_last_backups() { p.hint { (line) } }
         }
     }
 }

@@ -3,6 +3,7 @@
 use std::process::{Output, Stdio};
 
 use anyhow::{Context, ensure};
+use gramme_admin::health_check::CheckCode;
 use gramme_testkit::processes::{freeze, send};
 use gramme_testkit::programs::{gramme, text};
 use gramme_testkit::{TestCluster, supervise, wait_for};

@@ -26,6 +26,7 @@ use gramme_admin::plan::format_size;
 use gramme_admin::rows::Row;
 use gramme_api::digest_of;
 use gramme_backup::{Base, IndexKey, Lane, LaneOutput, Location, Manifest, Settings, Writer, remove_expired};
+use gramme_base::ClusterVersion;
 use gramme_config::exit::{NOT_FOUND, UNHEALTHY, code, exit_error};
 use gramme_object::{ConflictResolution, Key, Object, Sibling, VisibleObject};
 use gramme_vclock::{Actor, Context as CausalContext, Dot};
@@ -73,7 +74,7 @@ pub(crate) fn run(args: &BackupArgs) -> anyhow::Result<()> {
         );
         return Err(exit_error(UNHEALTHY, message));
     }
-    if let Err(error) = source.record_backup() {
+    if let Err(error) = record(&source, &location, &manifest) {
         print_stderr(&format!(
             "gramme: the backup is complete, but the cluster may not know its time: {error:#}"
         ));
@@ -84,6 +85,13 @@ pub(crate) fn run(args: &BackupArgs) -> anyhow::Result<()> {
         removed.iter().try_for_each(|name| write_stdout(format!("removed {name}\n").as_bytes()))?;
     }
     Ok(())
+}
+
+/// Tells the cluster about a complete backup. No further backup is expected in a location that has had only one.
+fn record(source: &Source, location: &Location, manifest: &Manifest) -> anyhow::Result<()> {
+    let is_monitored = manifest.cluster_version >= ClusterVersion::SECOND.0
+        && location.names()?.iter().any(|name| *name != manifest.name);
+    source.record_backup(is_monitored.then(|| location.canonical_name()).transpose()?)
 }
 
 fn create(text: &str) -> anyhow::Result<Location> {

@@ -144,8 +144,10 @@ impl Source {
     }
 
     /// Tells the cluster that a complete backup has started at `started_at_ms`.
-    pub(super) fn record_backup(&self) -> anyhow::Result<()> {
-        let body = serde_json::to_vec(&LastBackup { started_at_ms: self.started_at_ms })?;
+    ///
+    /// `location` is set if the cluster should monitor it separately.
+    pub(super) fn record_backup(&self, location: Option<String>) -> anyhow::Result<()> {
+        let body = serde_json::to_vec(&LastBackup { started_at_ms: self.started_at_ms, location })?;
         let request = HttpRequest { method: "PUT", ..HttpRequest::json("/admin/backup/last", body) };
         successful(with_retries(&self.client, SHORT_PATIENCE, &request)?).map(drop)
     }

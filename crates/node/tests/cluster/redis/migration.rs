@@ -257,7 +257,9 @@ fn export_detects_writes_through_node_that_is_not_member() -> anyhow::Result<()>
     };
     let url = start_fake_redis("", "", || ())?;
     export(&url, &[], 0)?;
-    ensure!(export(&url, &[&format!("--via=redis://{}", cluster.redis(0))], 4)?.contains("name each with --via"));
+    ensure!(
+        export(&url, &[&format!("--via=redis://{}", cluster.redis(0))], 4)?.contains("name each with --via")
+    );
     let url = start_fake_redis("", "", move || drop(delete()))?;
     ensure!(export(&url, &[], 4)?.contains("received writes"));
     Ok(())
