@@ -63,7 +63,7 @@ pub struct Args {
     /// File to save the history to
     #[arg(long, requires = "jepsen")]
     history: Option<PathBuf>,
-    /// Run only the recipes and the tests of third-party Redis libraries (needs `.ci/setup --all`, and Node.js 20 or
+    /// Run only the recipes and the tests of third-party Redis libraries (needs `.ci/setup --all`, and Node.js 26 or
     /// micromamba; downloads packages from PyPI and npm)
     #[arg(long, conflicts_with_all = ["only", "jepsen"])]
     recipes: bool,

@@ -47,7 +47,7 @@ enum Command {
     Bench(Forwarded),
     /// Fuzz every decoder (needs a C++ compiler)
     Fuzz(fuzz::Args),
-    /// Test the web console in Chromium and take screenshots (needs Node.js 20 or micromamba)
+    /// Test the web console in Chromium and take screenshots (needs Node.js 26 or micromamba)
     Browser,
     /// Build the documentation of all crates, and a book of docs/ (needs mdbook)
     Doc,

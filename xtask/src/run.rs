@@ -134,7 +134,7 @@ pub fn build_as(package: &str, selector: &[&str], profile: &str) -> anyhow::Resu
 /// Returns an empty Markdown table with the given header.
 pub fn markdown<const N: usize>(header: [&str; N]) -> Table {
     let mut table = Table::new();
-    table.load_preset(presets::ASCII_MARKDOWN).set_header(header);
+    table.load_style(presets::ASCII_MARKDOWN).set_header(header);
     table
 }
 

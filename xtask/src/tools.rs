@@ -14,8 +14,8 @@ use crate::run::{
     cargo_with, output, require_packages, require_program, root, succeeds, text, without_package_variables,
 };
 
-/// The conda-forge package for machines without Node.js 20 or later. Debian 12 has only version 18.
-const NODEJS: &str = "nodejs=22.22.3";
+/// The conda-forge package for machines without Node.js 26 or later. Debian 12 has only version 18.
+const NODEJS: &str = "nodejs=26.10.0";
 
 /// A program and the package that provides it.
 pub enum Tool {
@@ -153,9 +153,9 @@ pub(crate) fn path_with_nodejs() -> anyhow::Result<OsString> {
 
 /// Runs `npm install` in `directory` for an on-demand test. Installs Node.js if it is missing or too old.
 pub fn npm_install(directory: &Path, args: &[&str]) -> anyhow::Result<()> {
-    let is_recent = succeeds("node", &["--eval", "assert(parseInt(process.versions.node) >= 20)"]);
+    let is_recent = succeeds("node", &["--eval", "assert(parseInt(process.versions.node) >= 26)"]);
     if !is_recent || !succeeds("npm", &["--version"]) {
-        install_conda("node", NODEJS).context("this task needs Node.js 20 or later, with npm")?;
+        install_conda("node", NODEJS).context("this task needs Node.js 26 or later, with npm")?;
     }
     output("npm", &[&["install", "--prefix", text(directory)?], args].concat()).map(drop)
 }

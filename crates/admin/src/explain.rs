@@ -78,7 +78,7 @@ pub struct BlockingOwner {
 /// Formats the versions of a key on each replica as text, with node names in place of IDs.
 pub fn render(result: &ExplainResponse, names: &NodeNames) -> String {
     let mut table = Table::new();
-    table.load_preset(presets::NOTHING).set_header(["node", "role", "state", "versions"]);
+    table.load_style(presets::NOTHING).set_header(["node", "role", "state", "versions"]);
     for replica in &result.preference_list {
         table.add_row([
             names.replace_ids(&replica.node),

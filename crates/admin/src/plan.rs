@@ -181,7 +181,7 @@ pub fn render(view: &PlanResponse, names: &NodeNames) -> String {
 
 fn node_table(view: &PlanResponse, names: &NodeNames) -> Table {
     let mut table = Table::new();
-    table.load_preset(presets::NOTHING).set_header([
+    table.load_style(presets::NOTHING).set_header([
         "node",
         "state",
         "zone",

@@ -92,10 +92,7 @@ impl ScanBound {
 
     /// Creates an upper bound for a scan whose last included key is `hashed_key`.
     pub fn at(hashed_key: &HashedKey) -> Self {
-        Self {
-            hash: hashed_key.hash.0,
-            key: Some(hashed_key.key.clone()).filter(|_| !planted!(EndPageAtHash)),
-        }
+        Self { hash: hashed_key.hash.0, key: (!planted!(EndPageAtHash)).then(|| hashed_key.key.clone()) }
     }
 
     /// Returns `true` if `hashed_key` sorts at or before this upper bound of a scan page.

@@ -90,11 +90,11 @@ impl SigningKeys {
 
 fn compute_mac(secret: &[u8; 32], version_and_id: [u8; 2], key: &Key, context: &[u8]) -> blake3::Hash {
     let key = key.as_bytes();
-    let mut input = SmallVec::<[u8; 256]>::from_elem(0, 10 + key.len() + context.len());
-    input[..2].copy_from_slice(&version_and_id);
-    input[2..10].copy_from_slice(&(key.len() as u64).to_le_bytes());
-    input[10..10 + key.len()].copy_from_slice(key);
-    input[10 + key.len()..].copy_from_slice(context);
+    let mut input = SmallVec::<u8, 256>::with_capacity(10 + key.len() + context.len());
+    input.extend_from_slice_copy(&version_and_id);
+    input.extend_from_slice_copy(&(key.len() as u64).to_le_bytes());
+    input.extend_from_slice_copy(key);
+    input.extend_from_slice_copy(context);
     blake3::keyed_hash(secret, &input)
 }
 

@@ -174,13 +174,15 @@ impl HttpConnector for Connector {
         // The timeout is shorter for the instance metadata service, which most machines lack.
         let timeout = options.get_config_value(&ClientConfigKey::ConnectTimeout);
         let timeout = timeout.and_then(|text| humantime::parse_duration(&text).ok());
+        let tls =
+            TlsConfig::builder().unversioned_rustls_crypto_provider(gramme_transport::ring_provider().into());
         let config = ureq::Agent::config_builder()
             .timeout_connect(timeout.or(Some(CONNECT_TIMEOUT)))
             .timeout_per_read(Some(READ_TIMEOUT))
             .timeout_per_write(Some(WRITE_TIMEOUT))
             .http_status_as_error(false)
             .max_redirects(0)
-            .tls_config(TlsConfig::builder().root_certs(self.roots.clone()).build());
+            .tls_config(tls.root_certs(self.roots.clone()).build());
         Ok(HttpClient::new(Service { agent: config.build().into(), state: Arc::clone(&self.service) }))
     }
 }

@@ -7,7 +7,7 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 
 use bytes::{Buf, Bytes};
-use smallvec::{Array, SmallVec};
+use smallvec::SmallVec;
 
 use crate::{ClusterVersion, Codec, DecodeError, encode_length};
 
@@ -141,7 +141,7 @@ impl<T: Codec> Codec for Arc<[T]> {
 }
 
 /// Encodes a `SmallVec` like a `Vec`: a `u32` item count followed by the items.
-impl<A: Array<Item: Codec>> Codec for SmallVec<A> {
+impl<T: Codec, const N: usize> Codec for SmallVec<T, N> {
     const MIN_SIZE: usize = 4;
 
     fn encode_to(&self, out: &mut Vec<u8>) {

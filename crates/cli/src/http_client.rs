@@ -236,12 +236,14 @@ impl HttpClient {
             }
             None => RootCerts::WebPki,
         };
+        let tls =
+            TlsConfig::builder().unversioned_rustls_crypto_provider(gramme_transport::ring_provider().into());
         let config = ureq::Agent::config_builder()
             .timeout_connect(Some(CONNECT_TIMEOUT))
             .http_status_as_error(false)
             .max_redirects(0)
             .proxy(None)
-            .tls_config(TlsConfig::builder().root_certs(roots).build())
+            .tls_config(tls.root_certs(roots).build())
             .build();
         let agent = match &local_admin {
             Some((_, _, http)) => {

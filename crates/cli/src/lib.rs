@@ -24,7 +24,6 @@ use crate::commands::migrate::Direction;
 ///
 /// The binary supplies `run_node`, which runs `gramme node`, so that this crate does not depend on the
 /// server. `--version` prints `version`.
-#[must_use]
 pub fn main(version: &'static str, run_node: fn(&NodeArgs) -> anyhow::Result<()>) -> ExitCode {
     let cli = match Cli::command()
         .version(version)

@@ -56,7 +56,7 @@ pub(crate) struct PutId {
 
 type Outcome = Result<PutOutput, PutError>;
 /// The clients and peers that are waiting for the outcome of one put. There is usually only one.
-type Requesters = SmallVec<[PutRequester; 1]>;
+type Requesters = SmallVec<PutRequester, 1>;
 
 #[derive(Debug)]
 struct Entry {

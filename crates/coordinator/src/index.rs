@@ -145,7 +145,7 @@ impl PendingPage {
     /// Returns owner set number `at` among those that must each have a quorum, or `None` if there are no more.
     fn owner_set(&self, cluster: &ClusterState, at: usize) -> Option<ReplicaSet> {
         let partition = match self.group {
-            Some(hash) => Some(cluster.map.layout().partition_of(hash)).filter(|_| at == 0),
+            Some(hash) => (at == 0).then(|| cluster.map.layout().partition_of(hash)),
             None => cluster.map.representative_partitions().get(at).copied(),
         };
         let partition = partition.filter(|_| at == 0 || !planted!(IndexOneOwnerSet))?;

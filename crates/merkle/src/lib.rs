@@ -31,10 +31,10 @@ impl Digest {
     #[must_use]
     pub fn new(key: &[u8], clock: &[u8]) -> Self {
         // Hashing one buffer is faster than incremental hashing.
-        let mut row = SmallVec::<[u8; 256]>::from_elem(0, 8 + key.len() + clock.len());
-        row[..8].copy_from_slice(&(key.len() as u64).to_le_bytes());
-        row[8..8 + key.len()].copy_from_slice(key);
-        row[8 + key.len()..].copy_from_slice(clock);
+        let mut row = SmallVec::<u8, 256>::with_capacity(8 + key.len() + clock.len());
+        row.extend_from_slice_copy(&(key.len() as u64).to_le_bytes());
+        row.extend_from_slice_copy(key);
+        row.extend_from_slice_copy(clock);
         let mut first = [0; 16];
         first.copy_from_slice(&blake3::hash(&row).as_bytes()[..16]);
         Self(u128::from_le_bytes(first))

@@ -240,12 +240,12 @@ fn conflict_order(sibling: &Sibling) -> impl Ord + '_ {
 /// difference. Contexts are excluded because they can differ between replicas that agree.
 #[must_use]
 pub fn clock_bytes(object: &Object) -> impl Deref<Target = [u8]> {
-    let mut bytes = SmallVec::<[u8; 48]>::new();
+    let mut bytes = SmallVec::<u8, 48>::new();
     for (dot, sibling) in object.siblings() {
         let dot = u128::from(dot.counter) << 64 | u128::from(dot.actor.0);
-        bytes.extend_from_slice(&dot.to_le_bytes());
+        bytes.extend_from_slice_copy(&dot.to_le_bytes());
         if let Some(expires) = sibling.expires_at_ms {
-            bytes.extend_from_slice(&expires.to_le_bytes());
+            bytes.extend_from_slice_copy(&expires.to_le_bytes());
         }
     }
     bytes

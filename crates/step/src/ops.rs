@@ -305,7 +305,7 @@ pub struct RowSummary {
 }
 
 /// The dots that a write adds to a partition's set of seen writes. There is usually only one.
-pub type NewDots = SmallVec<[Dot; 1]>;
+pub type NewDots = SmallVec<Dot, 1>;
 
 /// A key's old and new state, with the durability and priority at which the new state is to be written to
 /// disk.

@@ -59,7 +59,7 @@ fn run_writer(directory: &Path) {
         );
     }
     let first = versions.values().map(generation).max().unwrap_or(0) + 1;
-    for generation in first.. {
+    for generation in first..=u64::MAX {
         // Key 0 is written often, so that it changes several times between any two checkpoints.
         let number = if generation % 7 < 2 { 0 } else { generation * 7 % KEYS };
         let (hash, key) = object(&format!("key-{number}"));

@@ -46,8 +46,11 @@ impl TrustedCa {
             certificates.push(Certificate::from_der(&certificate).to_owned());
             roots.add(certificate)?;
         }
-        let http = TlsConfig::builder().root_certs(RootCerts::new_with_certs(&certificates)).build();
-        let raw = Arc::new(ClientConfig::builder().with_root_certificates(roots).with_no_client_auth());
+        let provider = Arc::new(gramme_transport::ring_provider());
+        let http = TlsConfig::builder().unversioned_rustls_crypto_provider(Arc::clone(&provider));
+        let http = http.root_certs(RootCerts::new_with_certs(&certificates)).build();
+        let raw = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions()?;
+        let raw = Arc::new(raw.with_root_certificates(roots).with_no_client_auth());
         Ok(Arc::new(Self { pem, http, raw }))
     }
 }

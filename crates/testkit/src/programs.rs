@@ -21,7 +21,8 @@ pub fn simulator() -> PathBuf {
 
 /// Returns the path in `variable`, or else that of `name` in the output directory of the test's Cargo profile.
 fn locate(variable: &str, name: &str) -> PathBuf {
-    let built = || Some(std::env::current_exe().ok()?.parent()?.with_file_name(name));
+    // Cargo writes a test to `PROFILE/build/PACKAGE/HASH/out`.
+    let built = || Some(std::env::current_exe().ok()?.ancestors().nth(5)?.join(name));
     std::env::var_os(variable).map(PathBuf::from).or_else(built).expect("the test executable has a path")
 }
 

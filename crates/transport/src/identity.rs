@@ -288,11 +288,12 @@ fn provider() -> Arc<CryptoProvider> {
     Arc::new(CryptoProvider { cipher_suites, ..ring_provider() })
 }
 
+/// Returns the cryptography of every TLS connection that Gramme opens or accepts.
 #[allow(
     deprecated,
     reason = "newer rustls versions deprecate ring because it has no post-quantum key exchange"
 )]
-pub(crate) fn ring_provider() -> CryptoProvider {
+pub fn ring_provider() -> CryptoProvider {
     rustls::crypto::ring::default_provider()
 }
 

@@ -33,6 +33,8 @@ pub mod sim;
 mod tls;
 
 pub use error::{BindError, ConnectError, SendError};
+#[doc(hidden)]
+pub use identity::ring_provider;
 pub use identity::{CredentialError, Credentials, Role};
 pub use pki::{CertificateAuthority, IssuedCertificate, PkiError};
 pub use pool::{Pool, RequestError};

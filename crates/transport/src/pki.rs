@@ -380,7 +380,7 @@ mod tests {
         roots.add(der(ca.certificate())).expect("a root");
         let own = der(&issued.certificate);
         let own = EndEntityCert::try_from(&own).expect("a certificate");
-        let algorithms = rustls::crypto::ring::default_provider().signature_verification_algorithms.all;
+        let algorithms = crate::ring_provider().signature_verification_algorithms.all;
         let was_valid = |days_ago: u64| {
             let time = UnixTime::since_unix_epoch(unix_time() - Duration::from_secs(days_ago * 86_400));
             own.verify_for_usage(algorithms, &roots.roots, &[], time, KeyUsage::server_auth(), None, None)

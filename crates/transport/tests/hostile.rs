@@ -105,7 +105,7 @@ impl Victim {
         roots.add(root).expect("a root");
         let chain = vec![CertificateDer::from_pem_slice(issued.certificate.as_bytes()).expect("PEM")];
         let key = PrivateKeyDer::from_pem_slice(issued.key.as_bytes()).expect("PEM");
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = Arc::new(gramme_transport::ring_provider());
         let mut tls = rustls::ClientConfig::builder_with_provider(provider)
             .with_protocol_versions(&[&rustls::version::TLS13])
             .expect("TLS 1.3")

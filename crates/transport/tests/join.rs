@@ -80,7 +80,7 @@ async fn connect_without_certificate(
 ) -> quinn::Connection {
     let mut roots = RootCertStore::empty();
     roots.add(CertificateDer::from_pem_slice(ca.certificate().as_bytes()).expect("PEM")).expect("a root");
-    let tls = rustls::ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
+    let tls = rustls::ClientConfig::builder_with_provider(Arc::new(gramme_transport::ring_provider()));
     let tls = tls.with_protocol_versions(&[&rustls::version::TLS13]).expect("TLS 1.3");
     let mut tls = tls.with_root_certificates(roots).with_no_client_auth();
     tls.alpn_protocols = vec![protocol.into()];

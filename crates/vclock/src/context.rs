@@ -10,7 +10,7 @@ use crate::{Actor, Dot, VersionVector};
 /// A sorted list of the individual dots in a causal context that its version vector does not cover.
 ///
 /// One dot is stored inline, because a context often has one briefly, until a vector entry covers it.
-pub(crate) type ExtraDots = smallvec::SmallVec<[Dot; 1]>;
+pub(crate) type ExtraDots = smallvec::SmallVec<Dot, 1>;
 
 /// A causal context, which records the writes that a client or replica has observed as a version vector plus
 /// individual dots.
@@ -82,7 +82,7 @@ impl Context {
     /// Creates an empty context, which covers no versions.
     #[must_use]
     pub const fn new() -> Self {
-        Self { vector: VersionVector::new(), extra_dots: ExtraDots::new_const() }
+        Self { vector: VersionVector::new(), extra_dots: ExtraDots::new() }
     }
 
     /// Creates a causal context from a stored version vector and the extra dots beyond it. `extra_dots` must
@@ -228,8 +228,8 @@ fn union(ours: &[Dot], theirs: &[Dot]) -> ExtraDots {
             theirs = after_b;
         }
     }
-    all.extend_from_slice(ours);
-    all.extend_from_slice(theirs);
+    all.extend(ours);
+    all.extend(theirs);
     all
 }
 

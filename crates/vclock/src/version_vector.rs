@@ -29,13 +29,13 @@ pub struct VersionVector {
 
 /// The entries of a version vector. Two are stored inline, because most keys are written through one or two
 /// nodes.
-pub(crate) type Entries = smallvec::SmallVec<[(Actor, u64); 2]>;
+pub(crate) type Entries = smallvec::SmallVec<(Actor, u64), 2>;
 
 impl VersionVector {
     /// Creates an empty version vector, which covers no dots.
     #[must_use]
     pub const fn new() -> Self {
-        Self { entries: Entries::new_const() }
+        Self { entries: Entries::new() }
     }
 
     /// Creates a vector from entries that are sorted by actor, with no duplicate actors and no zero counters.
@@ -92,8 +92,8 @@ impl VersionVector {
                 theirs = after_b;
             }
         }
-        joined.extend_from_slice(ours);
-        joined.extend_from_slice(theirs);
+        joined.extend(ours);
+        joined.extend(theirs);
         self.entries = joined;
     }
 

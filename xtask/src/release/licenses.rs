@@ -32,8 +32,8 @@ const LIBRARIES: [Bundled; 8] = [
         name: "mimalloc",
         license: "MIT",
         package: "libmimalloc-sys",
-        license_file: "c_src/mimalloc/v3/LICENSE",
-        version: VersionSource::Macro("c_src/mimalloc/v3/include/mimalloc.h", "MI_MALLOC_VERSION"),
+        license_file: "mimalloc/LICENSE",
+        version: VersionSource::Macro("mimalloc/include/mimalloc.h", "MI_MALLOC_VERSION"),
         identifier: ("purl", "pkg:github/microsoft/mimalloc@vVERSION"),
     },
     Bundled {

@@ -46,7 +46,7 @@ impl Versions {
     pub(crate) fn table(&self) -> Table {
         let mut table = Table::new();
         table
-            .load_preset(presets::NOTHING)
+            .load_style(presets::NOTHING)
             .set_header(["", "tag", "modified", "expires", "type", "size", "value"]);
         for (at, version) in self.versions.iter().enumerate() {
             let size = version.value.as_ref().map_or_else(String::new, |value| value.len().to_string());

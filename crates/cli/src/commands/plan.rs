@@ -334,7 +334,7 @@ fn render_transfers(view: &TransfersResponse, names: &NodeNames) -> String {
         );
     }
     let mut table = Table::new();
-    table.load_preset(presets::NOTHING).set_header(["node", "state", "received", "inbound", ""]);
+    table.load_style(presets::NOTHING).set_header(["node", "state", "received", "inbound", ""]);
     let mut nodes: Vec<_> = view.nodes.iter().collect();
     nodes.sort_by_key(|node| names.name(&node.id));
     for node in nodes {

@@ -111,7 +111,7 @@ fn member_table(status: &StatusResponse) -> Table {
         "version",
         "zone",
     ];
-    table.load_preset(presets::NOTHING).set_header(header);
+    table.load_style(presets::NOTHING).set_header(header);
     for node in &status.nodes {
         let mut state = node.state.to_string();
         if node.is_self {

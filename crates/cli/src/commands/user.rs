@@ -170,7 +170,7 @@ fn render(list: &UsersResponse) -> String {
     let mut table = Table::new();
     let time =
         |seconds| humantime::format_rfc3339_seconds(std::time::UNIX_EPOCH + Duration::from_secs(seconds));
-    table.load_preset(presets::NOTHING).set_header(["name", "role", "buckets", "expires", ""]);
+    table.load_style(presets::NOTHING).set_header(["name", "role", "buckets", "expires", ""]);
     for user in &list.users {
         let expires_at = if user.expires_at == 0 { String::new() } else { time(user.expires_at).to_string() };
         let old = user.old_secret_expires_at.map(|until| format!("old secret valid until {}", time(until)));

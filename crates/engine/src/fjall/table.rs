@@ -66,7 +66,7 @@ pub(super) fn stored_bytes(table: &Table, row: &InternalValue) -> u64 {
     {
         return row_bytes(row);
     }
-    (row.key.user_key.len() + lz4_flex::compress(&row.value).len()) as u64
+    (row.key.user_key.len() + lz4_flex::block::compress(&row.value).len()) as u64
 }
 
 /// Keeps the file of a new table when the table is dropped.

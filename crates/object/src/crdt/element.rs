@@ -280,7 +280,7 @@ pub(crate) fn score_sum(elements: &[Element]) -> ScoreSum {
         Some(true) => scores.max(),
         Some(false) => scores.min(),
     });
-    let mut counts: SmallVec<[(WriteOrigin, ScoreSum); 8]> =
+    let mut counts: SmallVec<(WriteOrigin, ScoreSum), 8> =
         elements.iter().filter_map(|element| Some((element.origin, element.score_count()?.total))).collect();
     // All nodes must add in the same order, or they could round differently.
     counts.sort_unstable_by_key(|(origin, _)| (origin.actor, origin.timestamp));

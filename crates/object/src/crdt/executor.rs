@@ -555,7 +555,7 @@ impl CommandExecutor {
             return Some(self.origin);
         };
         for (anchor, amount) in amounts.into_iter().filter(|(_, amount)| *amount != 0) {
-            self.add(None, amount.saturating_neg(), Some(anchor).filter(|_| !planted!(CrdtUnanchoredDrain)));
+            self.add(None, amount.saturating_neg(), (!planted!(CrdtUnanchoredDrain)).then_some(anchor));
         }
         Some(latest)
     }

@@ -261,7 +261,8 @@ impl EncodedState {
         };
         let cleared_before = get_origin(&mut input)?;
         let writers_len = (input.try_get_u32_le().ok()? as usize).checked_mul(WRITER_BYTES)?;
-        let writers = input.split_off(..writers_len)?.chunks_exact(WRITER_BYTES).map(|mut writer| Writer {
+        let (writers, _) = input.split_off(..writers_len)?.as_chunks::<WRITER_BYTES>();
+        let writers = writers.iter().map(<[u8; _]>::as_slice).map(|mut writer| Writer {
             actor: Actor(writer.get_u64_le()),
             node: writer.get_u64_le(),
             observed: Timestamp(writer.get_u64_le()),
@@ -523,7 +524,7 @@ impl EncodedState {
     }
 
     fn combined_score(&self, entry: &[u8]) -> Score {
-        let elements: SmallVec<[Element; 8]> =
+        let elements: SmallVec<Element, 8> =
             raw_elements(entry).filter_map(|raw| self.resolve(&raw)).collect();
         element::score_sum(&elements).to_score()
     }

@@ -223,7 +223,7 @@ impl Sandbox {
             let limit = self.session.server.handle.shared.budget.max_collection_bytes() as u64;
             return Err(MutationError::TooLarge { limit });
         }
-        let messages = Some(std::mem::take(&mut self.messages)).filter(|_| result.is_ok());
+        let messages = result.is_ok().then_some(std::mem::take(&mut self.messages));
         let reply = match result {
             Ok(reply) | Err(Abort::Host(reply)) => reply,
             Err(Abort::Timeout) => return Err(self.budget.timeout()),

@@ -53,7 +53,7 @@ pub struct Partition {
     /// negative. Only their sum is exact.
     bytes: i64,
     /// The latest known actor epoch of each of the partition's other owners, updated from their replies.
-    known_epochs: SmallVec<[(NodeId, ActorEpoch); 2]>,
+    known_epochs: SmallVec<(NodeId, ActorEpoch), 2>,
     /// The actors whose new writes the partition rejects, but whose existing writes may not all be stored
     /// locally yet.
     retiring: BTreeSet<Actor>,

@@ -60,7 +60,7 @@ pub(super) fn list(location: &Location, is_json: bool) -> anyhow::Result<()> {
     let mut table = Table::new();
     let mut listed = Vec::new();
     let mut unreadable = 0;
-    table.load_preset(presets::NOTHING).set_header(["name", "finished", "keys", "size", "added", "state"]);
+    table.load_style(presets::NOTHING).set_header(["name", "finished", "keys", "size", "added", "state"]);
     for name in all_names(location)? {
         let found = location.find_manifest(&name).unwrap_or_else(|error| {
             print_stderr(&format!("gramme: {error:#}"));

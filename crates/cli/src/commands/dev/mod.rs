@@ -479,7 +479,7 @@ fn print_cluster(path: &Path, running: &[NodeProcess], layout: &Layout) -> anyho
     let has_zones = layout.members().iter().any(|member| !member.zone.is_empty());
     let header = ["node", "id", "HTTP", "Redis", "QUIC", "directory", "pid"].into_iter();
     let mut table = Table::new();
-    table.load_preset(presets::NOTHING).set_header(header.chain(has_zones.then_some("zone")));
+    table.load_style(presets::NOTHING).set_header(header.chain(has_zones.then_some("zone")));
     for NodeProcess { config, entry, .. } in running {
         let member = layout.members().iter().find(|member| member.id.to_string() == entry.id);
         let row = [

@@ -163,7 +163,7 @@ fn list(client: &HttpClient, args: &ListIndexesArgs) -> anyhow::Result<()> {
 fn render(indexes: &[IndexInfo]) -> String {
     let mut table = Table::new();
     let header = ["TYPE", "BUCKET", "NAME", "FIELDS", "STATE", "NODES READY", "SKIPPED", ""];
-    table.load_preset(presets::NOTHING).set_header(header);
+    table.load_style(presets::NOTHING).set_header(header);
     for index in indexes {
         let ready = index.nodes.iter().filter(|node| node.state == BuildState::Ready).count();
         table.add_row([

@@ -23,7 +23,7 @@ use xtask::tools::npm_install;
 use crate::console::{EXAMPLES, HOSTILE_NAMES, write_examples};
 
 /// The npm packages for browser automation and accessibility checks.
-const NPM_PACKAGES: [&str; 2] = ["playwright-core@1.66.1", "axe-core@4.14.1"];
+const NPM_PACKAGES: [&str; 2] = ["playwright-core@1.66.1", "axe-core@4.14.2"];
 const BROWSERS: [&str; 4] = ["chromium", "chromium-browser", "google-chrome", "google-chrome-stable"];
 /// A shell script that runs a node on its own tmpfs, and fills that file system after two seconds until only
 /// 28 MB are free.

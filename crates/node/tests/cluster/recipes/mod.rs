@@ -22,13 +22,13 @@ const TIMEOUT: Duration = Duration::from_secs(3_600);
 /// The tested versions of the Node.js libraries. `docs/redis-clients.md` lists them.
 const NPM_PACKAGES: [&str; 11] = [
     "@socket.io/redis-adapter@8.3.0",
-    "connect-redis@9.0.0",
+    "connect-redis@11.0.0",
     "express@5.3.0",
     "express-rate-limit@8.7.6",
     "express-session@1.19.0",
     "ioredis@6.2.0",
-    "rate-limit-redis@6.0.1",
-    "rate-limiter-flexible@11.7.1",
+    "rate-limit-redis@6.0.2",
+    "rate-limiter-flexible@11.10.0",
     "redis@6.4.0",
     "socket.io@4.8.4",
     "socket.io-client@4.8.4",
