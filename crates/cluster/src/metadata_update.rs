@@ -8,7 +8,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use gramme_api::{INDEXES, PropertiesChange, PropertiesError, Response, Role, Scope, StrictKeys, USERS};
+use gramme_api::{
+    INDEXES, PATTERN_CHANGE, PropertiesChange, PropertiesError, Response, Role, Scope, StrictKeys, USERS,
+};
 use gramme_base::{Codec, debug_panic};
 use gramme_ring::NodeId;
 use gramme_step::{ClientRequestId, DurabilityLevel, Instant, RequestId, StepContext, Timer, WriteWaiter};
@@ -342,7 +344,7 @@ impl ClusterState {
 
 /// Returns `true` if the client interfaces have their own copy of the record for `scope`.
 fn is_published(scope: &Scope) -> bool {
-    scope.bucket_type == USERS || StrictKeys::applies_to(scope)
+    [USERS, PATTERN_CHANGE].contains(&scope.bucket_type.as_str()) || StrictKeys::applies_to(scope)
 }
 
 fn send_records(cx: &mut StepContext, node: NodeId, records: Vec<Bytes>) {
