@@ -124,7 +124,7 @@ pub(crate) async fn connect(bucket: &str, prefix: &Path) -> anyhow::Result<Bucke
     let service = Arc::new(ServiceState::default());
     let connector = Connector { roots: root_certificates()?, service: Arc::clone(&service) };
     // Files are deleted one at a time anyway, and some services lack bulk deletes.
-    let builder = AmazonS3Builder::from_env()
+    let builder = builder_from_environment()
         .with_bucket_name(bucket)
         .with_http_connector(connector)
         .with_disable_bulk_delete(true);
@@ -144,6 +144,15 @@ pub(crate) async fn connect(bucket: &str, prefix: &Path) -> anyhow::Result<Bucke
     listed.map_err(|error| anyhow::anyhow!("cannot list s3://{bucket}/{prefix}: {error}{ADVICE}"))?;
     let store_with_checksums = builder.with_checksum_algorithm(Checksum::SHA256).build().map_err(invalid)?;
     Ok(Bucket { store, endpoint, store_with_checksums, omits_checksums: AtomicBool::new(false), service })
+}
+
+/// Like [`AmazonS3Builder::from_env`], but ignores the line ends and spaces that a file of variables can leave around a value.
+fn builder_from_environment() -> AmazonS3Builder {
+    let settings = env::vars_os().filter_map(|(name, value)| {
+        let name = name.to_str().filter(|name| name.starts_with("AWS_"))?;
+        Some((name.to_ascii_lowercase().parse().ok()?, gramme_text::trim(value.to_str()?).to_owned()))
+    });
+    settings.fold(AmazonS3Builder::new(), |builder, (key, value)| builder.with_config(key, value))
 }
 
 /// Returns the certificates in the file `AWS_CA_BUNDLE`, or the built-in ones if the variable is not set.

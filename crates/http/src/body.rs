@@ -182,6 +182,11 @@ async fn drain_body(mut body: Body, deadline: Instant, error: HttpError) -> Http
     error.closing()
 }
 
+/// Parses a request's JSON, which may come from a file with a byte order mark or in UTF-16.
+pub(crate) fn parse_json<T: serde::de::DeserializeOwned>(body: &[u8]) -> serde_json::Result<T> {
+    serde_json::from_str(&gramme_text::decode(body).map_err(serde::de::Error::custom)?)
+}
+
 #[cfg(test)]
 mod tests {
     use std::convert::Infallible;

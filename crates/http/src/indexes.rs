@@ -70,7 +70,7 @@ pub(crate) async fn put(
     body: &mut Body,
 ) -> Result<Response, HttpError> {
     let (body, _) = PendingBody::new(&parts.headers, body).read(handle, MAX_BODY_BYTES, Vec::new()).await?;
-    let definition: DefinitionBody = serde_json::from_slice(&body).map_err(|error| {
+    let definition: DefinitionBody = crate::body::parse_json(&body).map_err(|error| {
         bad_index(format!(
             r#"{error}; nothing was changed. A definition looks like {{"fields":[{{"name":"email"}}]}}"#
         ))

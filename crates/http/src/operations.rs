@@ -112,7 +112,7 @@ pub(crate) async fn post(
         .await?;
     let request = WriteRequest::parse(name, parts)?;
     permit.resize(PARSE_MEMORY_FACTOR * body.len()).await?;
-    let parsed = serde_json::from_slice(&body).map_err(Into::into).and_then(Operations::commands);
+    let parsed = crate::body::parse_json(&body).map_err(Into::into).and_then(Operations::commands);
     let parsed = parsed
         .map_err(|error| HttpError::bad_request("bad-operation", format!("{error}; PUT writes a string")))?;
     let (labels, commands): (Vec<_>, Vec<_>) = parsed.into_iter().unzip();

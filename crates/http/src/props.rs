@@ -131,7 +131,7 @@ fn bad(reason: impl Into<String>) -> HttpError {
 }
 
 fn parse(body: &[u8]) -> Result<PropertiesPatch, HttpError> {
-    let value: Value = serde_json::from_slice(body).map_err(|error| bad(format!("not JSON: {error}")))?;
+    let value: Value = crate::body::parse_json(body).map_err(|error| bad(format!("not JSON: {error}")))?;
     let props = value.get("props").and_then(Value::as_object);
     let props = props.ok_or_else(|| bad("expected an object {\"props\": {…}}"))?;
     parse_props(props)

@@ -60,7 +60,7 @@ pub(crate) async fn parse<T: serde::de::DeserializeOwned>(
     let (body, _permit) =
         PendingBody::new(&parts.headers, body).read(handle, MAX_BODY_BYTES, Vec::new()).await?;
     let json: &[u8] = if body.is_empty() { b"{}" } else { &body };
-    serde_json::from_slice(json).map_err(|error| HttpError::bad_request("bad-body", error.to_string()))
+    crate::body::parse_json(json).map_err(|error| HttpError::bad_request("bad-body", error.to_string()))
 }
 
 /// Adds cluster layout changes to those that an operator has prepared on this node but not yet committed.

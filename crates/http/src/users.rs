@@ -64,7 +64,7 @@ pub(crate) async fn put(
     let bad = |reason: String| HttpError::bad_request("bad-body", reason);
     let (body, _) = PendingBody::new(&parts.headers, body).read(handle, MAX_BODY_BYTES, Vec::new()).await?;
     let PutUserRequest { role, secret_hash, buckets, expires_at, keep_old_until } =
-        serde_json::from_slice(&body).map_err(|error| bad(error.to_string()))?;
+        crate::body::parse_json(&body).map_err(|error| bad(error.to_string()))?;
     let hash = blake3::Hash::from_hex(&secret_hash).map_err(|error| bad(format!("secret_hash: {error}")))?;
     let secret = Secret { hash: hash.into(), expires_at };
     let keep_old_until = keep_old_until.unwrap_or(0);
@@ -101,7 +101,7 @@ pub(crate) async fn patch(
     body: &mut Body,
 ) -> Result<Response, HttpError> {
     let (body, _) = PendingBody::new(&parts.headers, body).read(handle, MAX_BODY_BYTES, Vec::new()).await?;
-    let PermissionsRequest { role, buckets } = serde_json::from_slice(&body)
+    let PermissionsRequest { role, buckets } = crate::body::parse_json(&body)
         .map_err(|error| HttpError::bad_request("bad-body", error.to_string()))?;
     tracing::info!(target: AUDIT_TARGET, user = %handle.client_id, name, role = role.name(), ?buckets, "audit: new permissions requested");
     change(

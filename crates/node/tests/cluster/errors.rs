@@ -120,7 +120,8 @@ fn sibling_limit_rejects_blind_writes() -> anyhow::Result<()> {
     supervise!();
     let cluster = TestCluster::start(3)?;
     let a = cluster.http(0);
-    a.send("PUT", "/buckets/few/props", &[], br#"{"props":{"max_siblings":3}}"#)?.assert_status(204)?;
+    let with_byte_order_mark = concat!("\u{feff}", r#"{"props":{"max_siblings":3}}"#, "\r\n");
+    a.send("PUT", "/buckets/few/props", &[], with_byte_order_mark.as_bytes())?.assert_status(204)?;
     let path = "/buckets/few/keys/k";
     for value in [b"1", b"2", b"3"] {
         a.put(path, &[], value)?.assert_status(204)?;

@@ -227,6 +227,7 @@ fn increment_is_small() -> anyhow::Result<()> {
         ),
         (format!("gramme backup {LOCATION}"), "add --recipient"),
         (format!("AWS_SECRET_ACCESS_KEY=wrong {backup}"), "AWS_SECRET_ACCESS_KEY"),
+        (format!("AWS_ACCESS_KEY_ID='{ACCESS_KEY}\r' gramme backup {LOCATION} --list"), "complete"),
         (format!("AWS_CA_BUNDLE= {backup}"), "invalid peer certificate"),
         (backup.replace("s3://backups", "s3://missing"), "Check that the bucket exists"),
     ] {
