@@ -38,7 +38,9 @@ pub fn remove_expired(location: &Location, newest: &Manifest, keep: Duration) ->
     }
     let files = location.list(Directory::Data)?;
     let written = files.iter().find(|file| file.name == newest.catalog.name).map(|file| file.written_at_ms);
-    let storage_now_ms = written.context("the listing of the location does not show the new backup")?;
+    // If the listing lacks the new backup, an earlier time only delays the removals.
+    let latest = || files.iter().map(|file| file.written_at_ms).max();
+    let Some(storage_now_ms) = written.or_else(latest) else { return Ok(Vec::new()) };
     // One clock that is ahead must not remove the history. Some services list times in whole seconds.
     let now_ms = newest.finished_at_ms.min(storage_now_ms + 1_000);
     let cutoff_ms = now_ms.saturating_sub(u64::try_from(keep.as_millis()).unwrap_or(u64::MAX));

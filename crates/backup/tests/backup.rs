@@ -368,6 +368,22 @@ fn retention_spares_files_of_manifests_that_appear_late() {
 }
 
 #[test]
+fn retention_works_if_listing_lacks_new_backup() {
+    let mut fixture = Fixture::new(200);
+    let oldest = fixture.back_up();
+    fixture.write(0..200);
+    let newest = fixture.back_up();
+    for file in fixture
+        .files("data", "")
+        .iter()
+        .filter(|file| file.to_string_lossy().contains(&newest.name.to_string()))
+    {
+        fs::remove_file(file).expect("removed");
+    }
+    assert_eq!(remove_expired(&fixture.location, &newest, Duration::ZERO).expect("removed"), [oldest.name]);
+}
+
+#[test]
 fn failed_backup_deletes_only_its_own_files() {
     let mut fixture = Fixture::new(200);
     let earlier = fixture.back_up();
