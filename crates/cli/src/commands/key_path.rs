@@ -110,6 +110,11 @@ fn find_other_type(
     })
 }
 
+/// Returns a type in which `bucket` has keys, although its name implies another one.
+pub(crate) fn other_type_with_keys(client: &HttpClient, bucket: &str) -> anyhow::Result<Option<BucketType>> {
+    find_other_type(bucket, |other| has_keys(client, other, bucket))
+}
+
 fn unknown_type_error(name: &str, cause: anyhow::Error) -> anyhow::Error {
     cause.context(format!(
         "cannot determine the type of {name}; nothing was changed. Add --type default, or its type if it has another. \

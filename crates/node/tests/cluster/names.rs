@@ -163,7 +163,12 @@ fn commands_refuse_bucket_that_exists_in_two_types() -> anyhow::Result<()> {
         expect(&cluster, command, 2, "Add --type lww or --type default")?;
         expect(&cluster, &format!("{command} --type default"), 0, "")?;
     }
-    Ok(())
+    let lines = cluster.state.path().join("lines.jsonl");
+    std::fs::write(&lines, r#"{"bucket":"b","key":"imported","value":"v"}"#)?;
+    let error = cluster.run(&["import", &text(&lines)]).err().map(|error| error.to_string());
+    ensure!(error.as_ref().is_some_and(|error| error.contains("add the field `type`")), "{error:?}");
+    std::fs::write(&lines, r#"{"type":"lww","bucket":"b","key":"imported","value":"v"}"#)?;
+    cluster.run(&["import", &text(&lines)]).map(drop)
 }
 
 #[test]

@@ -3,17 +3,17 @@
 //! A node decides once what to do with a key, so it must receive all lines of that key in one row. The input can exceed the
 //! memory, so only consecutive lines are combined. A digest of each key detects the lines that repeat it later.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::fs::File;
 use std::io::Read;
 use std::path::Path;
 
-use anyhow::{Context, ensure};
+use anyhow::{Context, bail, ensure};
 use gramme_admin::rows::Row;
 use gramme_config::exit::{USAGE, exit_error};
 use gramme_config::time::unix_time;
 use gramme_object::limits::MAX_STORED_OBJECT_BYTES;
-use gramme_object::{Key, Object, Sibling};
+use gramme_object::{BucketType, Key, Object, Sibling};
 use gramme_text::{Lines, TextError};
 use gramme_vclock::{Actor, Context as CausalContext, Dot};
 use serde_json::value::RawValue;
@@ -21,6 +21,8 @@ use serde_json::value::RawValue;
 use super::lines::Line;
 use super::restore::{Batch, Target};
 use crate::cli::ImportArgs;
+use crate::commands::key_path::other_type_with_keys;
+use crate::http_client::HttpClient;
 use crate::logging::print_stderr;
 
 /// The maximum length of a line. It admits the largest object, even if JSON needs six bytes to escape each of its bytes.
@@ -114,6 +116,7 @@ pub(crate) fn run(args: &ImportArgs) -> anyhow::Result<()> {
     }
     let mut sender = Sender { target, batch: Batch::default(), first_line: 1 };
     let mut grouper = Grouper::default();
+    let mut types = ImpliedTypes::default();
     let mut input_error = None;
     for (number, text) in (1..).zip(Lines::new(input, MAX_LINE_BYTES)) {
         // The rest of a line that is too long may be endless.
@@ -123,7 +126,8 @@ pub(crate) fn run(args: &ImportArgs) -> anyhow::Result<()> {
         });
         let added = match text {
             Ok(Ok(text)) if text.is_empty() => continue,
-            Ok(Ok(text)) => parse(&text, args).and_then(|(key, sibling)| grouper.add(number, key, sibling)),
+            Ok(Ok(text)) => parse(&text, args, &mut types, &sender.target.client)
+                .and_then(|(key, sibling)| grouper.add(number, key, sibling)),
             Ok(Err(error)) => Err(error.into()),
             Err(error) => {
                 input_error = Some(anyhow::Error::from(error).context(stopped_at(number)));
@@ -167,7 +171,35 @@ fn open(path: &Path) -> anyhow::Result<Box<dyn Read>> {
     }
 }
 
-fn parse(text: &str, args: &ImportArgs) -> anyhow::Result<(Key, Sibling)> {
+/// Checks the buckets that lines name without a type.
+#[derive(Default)]
+struct ImpliedTypes {
+    /// For each such bucket, another type in which it has keys.
+    conflicts: HashMap<String, Option<BucketType>>,
+}
+
+impl ImpliedTypes {
+    fn check(&mut self, client: &HttpClient, bucket: &str) -> anyhow::Result<()> {
+        if !self.conflicts.contains_key(bucket) {
+            let other = other_type_with_keys(client, bucket)
+                .context("cannot find the bucket's type; add the field `type`")?;
+            self.conflicts.insert(bucket.to_owned(), other);
+        }
+        if let Some(other) = self.conflicts[bucket] {
+            bail!("the bucket '{bucket}' exists in the bucket type `{other}`; add the field `type`");
+        }
+        Ok(())
+    }
+}
+
+fn parse(
+    text: &str,
+    args: &ImportArgs,
+    types: &mut ImpliedTypes,
+    client: &HttpClient,
+) -> anyhow::Result<(Key, Sibling)> {
     let line: Line<Box<RawValue>> = serde_json::from_str(text)?;
-    line.parse(unix_time().as_millis() as u64, args.renew_expired)
+    let parsed = line.parse(unix_time().as_millis() as u64, args.renew_expired)?;
+    line.untyped_bucket().map_or(Ok(()), |bucket| types.check(client, bucket))?;
+    Ok(parsed)
 }

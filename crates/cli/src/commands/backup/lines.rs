@@ -124,6 +124,11 @@ impl Line<String> {
 }
 
 impl Line<Box<RawValue>> {
+    /// Returns the name of the bucket if the line states no type.
+    pub(super) fn untyped_bucket(&self) -> Option<&str> {
+        self.bucket.as_deref().filter(|_| self.bucket_type.is_none())
+    }
+
     /// Returns the key and the version that the line describes. `now` is in Unix milliseconds. A value that has expired
     /// receives `renewed_ttl`, if there is one.
     pub(super) fn parse(&self, now: u64, renewed_ttl: Option<Duration>) -> anyhow::Result<(Key, Sibling)> {

@@ -38,7 +38,7 @@ const SELECTION_HINT: &str =
 
 /// The destination cluster of a restore or import, which receives rows in batches.
 pub(super) struct Target {
-    client: HttpClient,
+    pub(super) client: HttpClient,
     path: String,
     strict_keys: StrictKeys,
 }
