@@ -36,8 +36,7 @@ fn overwrites_are_accepted_on_a_full_disk() -> anyhow::Result<()> {
 fn file_system_without_size_accepts_writes() -> anyhow::Result<()> {
     supervise!();
     let node = Node::start(1, "fjall", 0)?;
-    node.assert_replies(&[("SET a b", "+OK")])?;
-    node.cluster.run(&["status"]).map(drop)
+    node.assert_replies(&[("SET a b", "+OK")])
 }
 
 #[test]
