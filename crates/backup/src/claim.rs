@@ -13,6 +13,8 @@ use crate::manifest::{Manifest, Name};
 
 /// The age at which a claim is assumed to belong to a killed process, in milliseconds.
 pub(crate) const CLAIM_LIFETIME_MS: u64 = 7 * 86_400_000;
+/// The number of backups whose restore claims are requested by name.
+const RECENT_BACKUPS: usize = 8;
 
 /// The destination and the selected keys of a restore, which are the same when the restore is repeated.
 #[derive(Clone, Debug)]
@@ -37,11 +39,18 @@ impl RestoreScope {
     /// # Errors
     /// Fails if the location cannot be listed.
     pub fn unfinished(&self, location: &Location) -> anyhow::Result<Vec<UnfinishedRestore>> {
-        let restores = location.list(Directory::Pending)?.into_iter().filter_map(|claim| {
-            let backup = Name::of_file(&claim.name)?;
-            let path = location.describe(Directory::Pending, &claim.name);
-            let has_same_cluster = claim.name.starts_with(&self.file_prefix(&backup));
-            has_same_cluster.then_some(UnfinishedRestore { backup, path, file: claim.name })
+        let mut files =
+            BTreeSet::from_iter(location.list(Directory::Pending)?.into_iter().map(|file| file.name));
+        // A listing may lack a recent claim. Without `--name`, that claim is for a recent backup.
+        for file in location.names()?.iter().rev().take(RECENT_BACKUPS).map(|backup| self.file(backup)) {
+            if location.read(Directory::Pending, &file)?.is_some() {
+                files.insert(file);
+            }
+        }
+        let restores = files.into_iter().filter_map(|file| {
+            let backup = Name::of_file(&file)?;
+            let path = location.describe(Directory::Pending, &file);
+            file.starts_with(&self.file_prefix(&backup)).then_some(UnfinishedRestore { backup, path, file })
         });
         Ok(restores.collect())
     }
