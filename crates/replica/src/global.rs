@@ -395,7 +395,10 @@ impl GlobalStep<'_> {
                 cx.reply(request_id, Response::Ring { layout: Box::new(layout), addresses });
             }
             ClientRequest::PauseTransfers(is_paused) => {
-                self.pause_transfers(is_paused);
+                // A node that has started alone may run on an old copy, with admins that were since removed.
+                if self.cluster.clock.has_samples() {
+                    self.pause_transfers(is_paused);
+                }
                 self.on_client(request_id, ClientRequest::Transfers);
             }
             ClientRequest::Transfers => transfers.on_client_request(&mut shard.context(cluster), request_id),

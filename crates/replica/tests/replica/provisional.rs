@@ -1,11 +1,11 @@
 //! Tests for a node that reaches no other owner after a restart.
 
-use gramme_api::{ClientPut, PropertiesPatch, Response};
+use gramme_api::{ClientPut, ClientRequest, PropertiesPatch, Response};
 use gramme_object::Command;
 use gramme_quorum::{PutError, Quorum};
 use gramme_replica::PROVISIONAL_DELAY_US;
 use gramme_step::{ClientRequestId, Input, StoredState};
-use gramme_wire::peer::ReplicaStatus;
+use gramme_wire::peer::{PeerMessage, ReplicaStatus};
 
 use crate::harness::*;
 
@@ -89,12 +89,31 @@ fn request_cannot_lower_quorums_of_its_bucket_for_provisional_replica() {
         let mut node = after_delay(restart(&with_properties(&patch)));
         assert!(!can_read(&mut node, Quorum::One), "{patch:?}");
         node.put(1, with_one_ack(client_put("x")));
+        let is_forward = |(.., message): &(_, _, PeerMessage)| matches!(message, PeerMessage::Forward(_));
+        while let Some(index) = node.sent.iter().position(is_forward) {
+            let (to, id, _) = node.sent.remove(index);
+            node.step(Input::Undelivered { to, id, busy: false });
+        }
         let response = finish_alone(&mut node);
         assert!(
             matches!(response, Response::Put(Err(PutError::NoCoordinator(_)))),
             "{patch:?}: {response:?}"
         );
         assert!(node.objects.is_empty(), "nothing reaches the other owners later");
+    }
+}
+
+#[test]
+fn node_that_started_alone_does_not_pause_transfers() {
+    let mut node = after_delay(restart(&harness(3)));
+    for is_alone in [true, false] {
+        node.step(Input::Client {
+            request_id: ClientRequestId(1),
+            request: ClientRequest::PauseTransfers(true),
+        });
+        let Response::Transfers(view) = finish_alone(&mut node) else { panic!("another response") };
+        assert_eq!(view.is_paused, !is_alone);
+        node.verify_startup();
     }
 }
 
