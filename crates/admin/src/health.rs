@@ -214,13 +214,17 @@ fn overdue_backup(status: &StatusResponse) -> Option<HealthCheck> {
 
 fn describe_overdue_backup(location: Option<&str>, backup: BackupStatus, max_age_s: u64) -> Option<String> {
     let to_location = location.map(|location| format!(" to {location}")).unwrap_or_default();
-    let argument = if location.is_some() { " LOCATION" } else { "" };
+    let [set_max_age, forget] = match location {
+        Some(_) => {
+            ["`gramme last-backup LOCATION --max-age DURATION`", "`gramme last-backup LOCATION --forget`"]
+        }
+        None => ["`gramme last-backup --max-age DURATION`", "`gramme last-backup --forget`"],
+    };
     match backup.age_s {
         Some(age_s) if age_s <= max_age_s => None,
         Some(age_s) => Some(format!(
             "the last complete backup{to_location} started {} ago, and the maximum age is {}. Check the job that runs \
-             `gramme backup`. If it runs less often, run `gramme last-backup{argument} --max-age DURATION`. If you no \
-             longer take these backups, run `gramme last-backup{argument} --forget`.",
+             `gramme backup`. If it runs less often, run {set_max_age}. If you no longer take these backups, run {forget}.",
             format_duration(Duration::from_secs(age_s)),
             format_duration(Duration::from_secs(max_age_s))
         )),

@@ -426,9 +426,12 @@ pub enum PropertiesError {
     /// A concurrent change took precedence. This change had no effect and can be retried.
     #[error("a concurrent change of properties took precedence; this change had no effect, so retry it")]
     Conflict,
-    /// This node is processing another change to the same bucket, or too many changes in total. Nothing was
-    /// changed.
-    #[error("other changes of properties are in progress on this node; try again")]
+    /// This node is processing another change to the same bucket or too many changes in total, lacks disk space, or
+    /// may lack the latest properties. Nothing was changed.
+    #[error(
+        "this node is busy with other changes of properties, lacks disk space, or has not reached the other nodes \
+         since it started; nothing was changed. Try again, or check `gramme status`"
+    )]
     Busy,
     /// The admin who requested a change of a user has lost that role. Nothing was changed.
     #[error("the secret of this request was revoked; nothing was changed")]
