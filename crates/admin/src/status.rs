@@ -471,7 +471,14 @@ mod tests {
     fn deserialization_fails_without_safety_fields() {
         assert_eq!(
             optional_fields(""),
-            ["excessive_quorum", "last_backup", "scrub", "secret_expired_ago_s", "secret_expires_in_s"]
+            [
+                "backup_locations",
+                "excessive_quorum",
+                "last_backup",
+                "scrub",
+                "secret_expired_ago_s",
+                "secret_expires_in_s"
+            ]
         );
         assert_eq!(
             optional_fields("/nodes/0"),

@@ -361,7 +361,7 @@ mod tests {
         let split = BatchOp::Split { partition: PartitionId { prefix: 6, depth: 4 } };
         assert_eq!(hex(WriteBatch::new(vec![split])), "0101000000070600000004");
         let next = WriteBatch { version: ClusterVersion::TEST_NEXT, ops: vec![BatchOp::TestNext] };
-        assert_eq!(hex(next), "020100000009");
+        assert_eq!(hex(next), "030100000009");
         let layers = [Layer::kept(2, 3), Layer::new(5, "l".into())].into();
         let put =
             BatchOp::PutObject { name: RowKey::default(), digest: Digest(4), value: "v".into(), layers };

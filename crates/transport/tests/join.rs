@@ -95,7 +95,8 @@ async fn join_request_needs_signature_bound_to_key_and_connection() {
     let ca = CertificateAuthority::create("test").expect("a CA");
     let (endpoint, address) = node(&ca);
     serve_joins(&endpoint);
-    let [victim, attacker] = [(); 2].map(|()| KeyPair::generate().expect("a key"));
+    let [victim, attacker] =
+        [(); 2].map(|()| KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).expect("a key"));
     let mut first_signature = None;
     for (signer, is_served) in [(Some(&victim), true), (Some(&attacker), false), (None, false)] {
         let connection = connect_without_certificate(&ca, address, "gramme-join/1").await;

@@ -849,7 +849,7 @@ fn newer_version_and_unknown_method_or_field_are_unsupported() {
         assert!(unsupported(message.method(), [&[NEXT.0], &body[1..]].concat()), "{}", message.name());
         // Every message ends with its extension section.
         assert_eq!(body.pop(), Some(0));
-        body.extend([1, 42]);
+        body.extend([[9].as_slice(), &[0; 8], &[42]].concat());
         assert!(unsupported(message.method(), body), "{}", message.name());
     }
 }

@@ -524,6 +524,7 @@ fn poll(harness: &mut Harness) {
 #[test]
 fn polls_do_not_accumulate_behind_stalled_disk() {
     let mut harness = start_harness(3, StoredState::default(), Limits { staged_batches: 50, ..LIMITS });
+    harness.verify_startup();
     harness.put(1, client_put("v"));
     for _ in 0..200 {
         harness.now += 100_000;

@@ -323,7 +323,7 @@ fn newer_record_prevents_startup() {
         let error = Replica::start(config(3, LIMITS), disk, [1; 32], Now::default(), &mut Vec::new()).err();
         assert!(matches!(error, Some(StartError::NewerFormat(_))), "{error:?}");
     };
-    let next_version = |record: &Bytes| Bytes::from([&[record[0] + 1][..], &record[1..]].concat());
+    let next_version = |record: &Bytes| Bytes::from([&[u8::MAX][..], &record[1..]].concat());
     let unknown = (Bytes::from("unknown"), Bytes::from_static(&[1]));
     for (name, value) in before.disk.meta.clone().into_iter().chain([unknown]) {
         let mut disk = before.disk.clone();
