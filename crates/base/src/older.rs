@@ -3,12 +3,12 @@
 use alloc::string::{String, ToString};
 use core::fmt::Display;
 
+const ADVICE: &str = "Nothing was changed. Start the old binary, run its `gramme backup`, and restore that backup into a \
+                      new cluster with `gramme restore`";
+
 /// Error returned if a node's files are intact, but older than format version 1. Nothing was changed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error(
-    "{what} was written by an older version of Gramme, from before the first release. Nothing was changed. Start the old \
-     binary, run its `gramme backup`, and restore that backup into a new cluster with `gramme restore`"
-)]
+#[error("{what} was written by an older version of Gramme, from before the first release. {ADVICE}")]
 pub struct OlderFormatError {
     what: String,
 }

@@ -1,8 +1,5 @@
-//! Decodes the text that users provide: configuration files, certificates, keys, tokens, JSON bodies and files to import.
-//!
-//! Editors and shells on Windows add a byte order mark, write UTF-16 and end lines with CRLF. Parsers reject such input
-//! with errors that do not name the cause, or skip a part of it. Every function here accepts UTF-8 with or without the
-//! mark, and UTF-16 with it. An invalid character is an error, and is never replaced.
+#![doc = include_str!("../README.md")]
+#![forbid(unsafe_code)]
 
 mod transcoder;
 

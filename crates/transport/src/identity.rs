@@ -289,10 +289,7 @@ fn provider() -> Arc<CryptoProvider> {
 }
 
 /// Returns the cryptography of every TLS connection that Gramme opens or accepts.
-#[allow(
-    deprecated,
-    reason = "newer rustls versions deprecate ring because it has no post-quantum key exchange"
-)]
+#[allow(deprecated, reason = "ring has no post-quantum key exchange")]
 pub fn ring_provider() -> CryptoProvider {
     rustls::crypto::ring::default_provider()
 }
