@@ -673,10 +673,11 @@ fn mixed_versions(status: &StatusResponse) -> Option<HealthCheck> {
 fn pending_upgrade(status: &StatusResponse) -> Option<HealthCheck> {
     let current = status.cluster_version;
     let target = status.pending_upgrade()?;
+    let lacking = if current < 2 { ", at which Redis requests on several keys are not atomic" } else { "" };
     Some(HealthCheck::new(
         CheckCode::UpgradePending,
         format!(
-            "all members support cluster version {target}, but the cluster is at version {current}. To enable the \
+            "all members support cluster version {target}, but the cluster is at version {current}{lacking}. To enable the \
              new features, run `gramme plan upgrade` and `gramme plan commit --id ID`. Afterwards, nodes cannot be downgraded."
         ),
     ))
@@ -1128,7 +1129,12 @@ mod tests {
                 "0.2.0 (supports 2)",
             ),
             (1, [Some(2), Some(2), None], None, "0.2.0 (supports 2)"),
-            (1, [Some(2); 3], Some("run `gramme plan upgrade`"), "0.2.0 (supports 2)"),
+            (
+                1,
+                [Some(2); 3],
+                Some("are not atomic. To enable the new features, run `gramme plan upgrade`"),
+                "0.2.0 (supports 2)",
+            ),
             (2, [Some(2); 3], None, "0.2.0"),
         ];
         for (cluster_version, supported, message, column) in cases {

@@ -22,17 +22,17 @@ pub use last_backup::{
 };
 pub use pattern_change::{PATTERN_CHANGE, PatternChange};
 pub use properties::{
-    BACKGROUND, BucketDurability, BucketProperties, CoordinatorScope, DEFAULT_TYPE, LWW_TYPE,
-    MAX_BACKGROUND_MIB_PER_SEC, PropertiesChange, PropertiesError, PropertiesPatch, PropertyValue, Scope,
-    USERS,
+    BACKGROUND, BucketDurability, BucketProperties, CommandOrdering, CoordinatorScope, DEFAULT_TYPE,
+    LWW_TYPE, MAX_BACKGROUND_MIB_PER_SEC, PropertiesChange, PropertiesError, PropertiesPatch, PropertyValue,
+    Scope, USERS,
 };
 pub use request::{
-    ClientGet, ClientListKeys, ClientPut, ClientRequest, ClientWatch, ClusterStatus, ClusterTime, Cursor,
-    DataLossReport, ExchangeProgress, ExplainResult, ExportPage, ExportSources, GcBlocker, GetResult,
-    HintBacklog, HostStatus, INDEXES, IndexItem, IndexResult, IndexStatus, KeysPage, LeafDigests,
-    MAX_PLAN_CHANGES, MAX_WAIT_MS, NodeStatus, PlanChange, PlanCommand, PlanError, PlanNode, PlanView,
-    PutResult, RangeResult, RecoveringPartition, ReplicaContent, ReplicaInfo, Response, ScrubProgress,
-    TransferNode, TransfersView,
+    ClientGet, ClientListKeys, ClientLock, ClientPut, ClientRequest, ClientUnlock, ClientWatch,
+    ClusterStatus, ClusterTime, Cursor, DataLossReport, ExchangeProgress, ExplainResult, ExportPage,
+    ExportSources, GcBlocker, GetResult, HintBacklog, HostStatus, INDEXES, IndexItem, IndexResult,
+    IndexStatus, KeysPage, LeafDigests, LockGrant, LockPurpose, MAX_PLAN_CHANGES, MAX_WAIT_MS, NodeStatus,
+    PlanChange, PlanCommand, PlanError, PlanNode, PlanView, PutResult, RangeResult, RecoveringPartition,
+    ReplicaContent, ReplicaInfo, Response, ScrubProgress, Snapshot, TransferNode, TransfersView, Validity,
 };
 pub use signing::SigningKeys;
 pub use stats::Stats;

@@ -72,6 +72,17 @@ pub enum CoordinatorScope {
 
 gramme_base::enums! { CoordinatorScope { Cluster = 1, Zone = 2, Any = 3 } }
 
+/// Whether the reads and pipelines of a Redis database wait for the writes of other keys.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum CommandOrdering {
+    /// Requests give results that one Redis server could have given.
+    Serial,
+    /// Reads use any quorum, and the commands of a pipeline on different keys run in any order.
+    Relaxed,
+}
+
+gramme_base::enums! { CommandOrdering { Serial = 1, Relaxed = 2 } }
+
 impl BucketProperties {
     /// Returns the properties that control how a write is applied. See [`gramme_object::Object::apply`].
     pub const fn policy(&self) -> BucketPolicy {
@@ -174,6 +185,22 @@ impl PropertyType for CoordinatorScope {
 
     fn from_value(value: &PropertyValue) -> Option<Self> {
         [Self::Cluster, Self::Zone, Self::Any].into_iter().find(|scope| scope.to_value() == *value)
+    }
+}
+
+impl PropertyType for CommandOrdering {
+    const EXPECTED: &str = "serial or relaxed";
+
+    fn to_value(self) -> PropertyValue {
+        let name = match self {
+            Self::Serial => "serial",
+            Self::Relaxed => "relaxed",
+        };
+        PropertyValue::Text(name.to_owned())
+    }
+
+    fn from_value(value: &PropertyValue) -> Option<Self> {
+        [Self::Serial, Self::Relaxed].into_iter().find(|ordering| ordering.to_value() == *value)
     }
 }
 
@@ -307,6 +334,9 @@ properties! {
     /// need](replication-and-repair.md#hedged-reads)
     read_all: bool = false,
     ;
+    /// for a Redis database. `serial`: requests give the [results of one Redis server](atomic-commands.md). `relaxed`:
+    /// reads use any quorum and can see part of a transaction, and a pipeline's commands on different keys run in any order
+    ordering: CommandOrdering = CommandOrdering::Serial => SECOND,
     /// the property of the test-only next version: whether the coordinator rejects deletes as in a read-only bucket
     test_next: bool = false => TEST_NEXT,
 }

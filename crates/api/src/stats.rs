@@ -44,6 +44,16 @@ gramme_base::stats! {
             puts_forwarded_unknown,
             /// Puts and deletes that this node relayed for a node that cannot reach the key's coordinator.
             puts_relayed,
+            /// Reads, plain `SET` commands and locks that did without their key's coordinator, because it was silent or had failed.
+            requests_unordered,
+            /// Gets that waited for a lock or for earlier writes, or whose key's coordinator was slow or changing.
+            gets_awaited_writes,
+            /// Commands, transactions and pipelines that have locked their keys.
+            locks_acquired,
+            /// Times that a command, transaction or pipeline had to wait for a locked key.
+            locks_awaited,
+            /// Locks that ended early, because their holder or coordinator had failed, or because they had lasted for a minute.
+            locks_revoked,
             /// Times that this node has become degraded.
             degradations,
             /// Puts and deletes that waited at this node while their key changed its coordinator.

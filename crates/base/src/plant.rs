@@ -203,6 +203,36 @@ bugs! {
     StartLateForward,
     /// coordinate a put that depends on the current value at any owner
     NoRouting,
+    /// transactions: run a plain SET at any owner
+    SetAtAnyOwner,
+    /// transactions: do not read before a plain SET at a new coordinator
+    BlindAfterHandover,
+    /// transactions: let a plain SET overtake the writes of a lock's holder
+    SetOvertakesQueue,
+    /// transactions: apply a plain SET with the current time after it was repeated elsewhere
+    IgnoreTimestampLimit,
+    /// transactions: read without the key's coordinator
+    ReadAnyOwners,
+    /// transactions: read while the writes of a lock's holder are queued
+    ReadPastQueue,
+    /// transactions: answer an ordered read at a former coordinator
+    ReadAtFormerCoordinator,
+    /// transactions: confirm each key of a read of several keys alone
+    ConfirmEachKeyAlone,
+    /// transactions: take no locks
+    NoLocks,
+    /// transactions: write a key that is locked for reading
+    WriteIgnoresReadLock,
+    /// transactions: let the clients that share a lock use it in any order
+    IgnoreTurns,
+    /// transactions: keep later keys while waiting for a lock
+    KeepLaterKeys,
+    /// transactions: keep locks while waiting for a handover
+    WaitForHandover,
+    /// transactions: hand over a locked key
+    HandoverIgnoresLocks,
+    /// transactions: keep the locks of a failed node
+    KeepLocksOfDead,
     /// send a routed put to the next owner if the first is overloaded
     RouteAroundOverload,
     /// handover: start a routed put while another owner still claims its key

@@ -113,6 +113,7 @@ pub(crate) enum DedupResult {
 fn outcome_for_duplicates(done: PutOutput, writer_context: Context) -> Outcome {
     if done.replies.len() > MAX_STORED_REPLIES
         || done.dot.is_none() && done.object.is_some()
+        || done.copy.is_some()
         || done
             .replies
             .iter()
@@ -247,12 +248,12 @@ mod tests {
     #[test]
     fn dedup_table_size_is_bounded() {
         let key = Key::new("default", "b", "k").expect("valid parts");
-        let put = Put {
-            key: key.clone(),
-            mutation: Mutation::new(WriteOp::Delete),
-            read_options: GetOptions::default(),
-            options: PutOptions::default(),
-        };
+        let put = Put::new(
+            key.clone(),
+            Mutation::new(WriteOp::Delete),
+            PutOptions::default(),
+            GetOptions::default(),
+        );
         let mut dedup = DedupTable::default();
         let window = DedupWindow { now: Instant(0), expires_at: Instant(1_000), may_wait: true };
         for request in 0..MAX_ENTRIES as u64 + 100 {

@@ -20,20 +20,29 @@
 //!
 //! The two nodes also exchange their hybrid logical clocks for the put's key. The puts to one key that enter through
 //! one node are therefore ordered correctly even if different owners coordinate them.
+//!
+//! # Silent coordinators
+//!
+//! A plain `SET` is the exception to running at most once: if its coordinator is [silent](crate::silence), it is repeated at
+//! another owner. The first attempt has a limit for its timestamp, and the second gets a later one. If the first is still applied,
+//! it therefore loses to the second and to all that follow. A coordinator that cannot respect the limit rejects the put, which is
+//! then sent without one.
 
 use gramme_api::HashedKey;
-use gramme_base::{Backoff, debug_panic, planted};
+use gramme_base::{Backoff, ClusterVersion, debug_panic, planted};
 use gramme_cluster::{ClusterState, Path};
 use gramme_object::{Key, Timestamp};
-use gramme_quorum::{Interruption, PutError, QuorumNotMet, ReplicaError, ReplicaPosition};
+use gramme_quorum::{Interruption, PutError, QuorumNotMet, ReplicaError, ReplicaPosition, RetryClass};
 use gramme_ring::NodeId;
 use gramme_shard::{Ineligible, ShardContext, request_header};
 use gramme_step::{Instant, RequestId, ShardEvent, StepContext, Timer};
 use gramme_wire::PeerMessage;
-use gramme_wire::peer::{self, ForwardReply, Phase};
+use gramme_wire::peer::{self, ForwardReply, LockedStep, Phase, PutOrder};
 
 use crate::dedup::{PutId, PutRequester};
+use crate::lock::{LOCK_LOST, drop_ticket};
 use crate::route::{Choice, Ranking};
+use crate::silence::{AwaitedPeers, SILENCE_US};
 use crate::strict::is_strict_read;
 use crate::table::{Entry, Request};
 use crate::{Coordinator, failed_at};
@@ -67,6 +76,9 @@ pub(crate) struct PendingForward {
     overload_backoff_us: u64,
     /// The other node that was the last to reject the put because of overload.
     overloaded_owner: Option<NodeId>,
+    started_at: Instant,
+    /// Whether an owner has rejected the put when it had a limit for its timestamp.
+    was_limit_rejected: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -88,10 +100,18 @@ struct Attempt {
     start_by_ms: u64,
     /// The time at which the outcome is reported as unknown: the deadline, or `start_by` if the recipient is down.
     gives_up_at: Instant,
+    /// The latest timestamp that the put can get, if it can be repeated elsewhere.
+    timestamp_limit: Option<Timestamp>,
 }
 
 impl PendingForward {
-    const fn new(put_id: PutId, hashed_key: HashedKey, put: peer::Put, skipped: Vec<NodeId>) -> Self {
+    const fn new(
+        cx: &StepContext,
+        put_id: PutId,
+        hashed_key: HashedKey,
+        put: peer::Put,
+        skipped: Vec<NodeId>,
+    ) -> Self {
         Self {
             hashed_key,
             put_id,
@@ -105,6 +125,8 @@ impl PendingForward {
             backoff_us: BACKOFF_US,
             overload_backoff_us: 0,
             overloaded_owner: None,
+            started_at: cx.now.monotonic,
+            was_limit_rejected: false,
         }
     }
 
@@ -126,6 +148,19 @@ impl PendingForward {
         self.put.options.start_by_ms.map_or(u64::MAX, remaining)
     }
 
+    /// Returns the limit for the timestamp of the next attempt, or `None` if that attempt cannot be repeated elsewhere.
+    fn timestamp_limit(&self, local: &ShardContext<'_>) -> Option<Timestamp> {
+        if self.relay_to.is_some() {
+            return self.put.timestamp_limit;
+        }
+        // A put that releases its lock early must not be rejected afterward.
+        let is_unsettled = self.put.order.ticket().is_some_and(|ticket| !ticket.is_settled);
+        (is_plain_set(local, &self.put) && !is_unsettled && !self.was_limit_rejected).then(|| {
+            let latest = local.cx.hybrid_clock.latest(&self.put.key).next();
+            latest.max(Timestamp::from_micros(local.cluster.clock.write_time_us(local.cx.now) + SILENCE_US))
+        })
+    }
+
     fn skip(&mut self, owner: NodeId, failure: ReplicaError) {
         self.skipped.push(owner);
         self.failed.push((owner, failure));
@@ -135,6 +170,7 @@ impl PendingForward {
 impl Entry<PendingForward> {
     fn send(&mut self, local: &mut ShardContext<'_>, owner: NodeId, next_hop: NodeId) {
         debug_assert!(matches!(self.stage, Stage::Waiting(_)), "two owners must never have the same put");
+        let timestamp_limit = self.timestamp_limit(local);
         let ShardContext { cx, cluster, .. } = local;
         let ttl = self.remaining_us(cx);
         let mut put = self.put.clone();
@@ -145,16 +181,23 @@ impl Entry<PendingForward> {
         let start_by = cx.now.monotonic + window_us;
         let start_by_ms = peer_ms + window_us / 1_000;
         put.options.start_by_ms = Some(start_by_ms);
+        put.timestamp_limit = timestamp_limit;
         // An owner would treat a second attempt with the same ID as a duplicate, and repeat its rejection. It also takes the
         // put's zone from the origin, which must therefore be this node and not its client.
         let PutId { origin, boot, request } = match self.relay_to {
             Some(_) => self.put_id,
             None => PutId { origin: cx.local_id().0, boot: cx.boot, request: self.id().0 },
         };
-        cx.stats.puts_forwarded += u64::from(!self.was_sent);
+        cx.stats.puts_forwarded += u64::from(!self.was_sent && !put.order.is_barrier());
         self.was_sent = true;
-        self.stage =
-            Stage::Sent(Attempt { owner, next_hop, start_by, start_by_ms, gives_up_at: self.deadline() });
+        self.stage = Stage::Sent(Attempt {
+            owner,
+            next_hop,
+            start_by,
+            start_by_ms,
+            gives_up_at: self.deadline(),
+            timestamp_limit,
+        });
         let header = request_header(cluster, self.hashed_key.partition);
         let timestamp = cx.hybrid_clock.latest(&put.key);
         let mut skipped = self.skipped.clone();
@@ -180,6 +223,23 @@ fn is_sloppy(cluster: &ClusterState, put: &peer::Put) -> bool {
     put.options.sloppy.unwrap_or_else(bucket_default) && !put.key.is_strict()
 }
 
+/// Returns `true` if the put replaces a Redis key whatever its value, and the cluster routes such puts.
+fn is_plain_set(local: &ShardContext<'_>, put: &peer::Put) -> bool {
+    put.key.is_crdt()
+        && !put.key.is_strict()
+        && put.mutation.op.starts_with_overwrite()
+        && !put.mutation.depends_on_value()
+        && !put.order.uses_copy()
+        && put.options.backdate_to_ms.is_none()
+        && local.cluster.map.layout().cluster_version() >= ClusterVersion::SECOND
+}
+
+/// Returns `true` if the put stores nothing, so that its sender can give up on it at any time.
+const fn stores_nothing(put: &peer::Put) -> bool {
+    put.order.is_barrier()
+        || put.order.uses_copy() && !matches!(put.order, PutOrder::Locked(_, LockedStep::Commit))
+}
+
 impl Coordinator {
     /// Forwards a put. `rejection` is the reason that this node does not coordinate it, or `None` if this node
     /// merely is not the first choice.
@@ -195,7 +255,7 @@ impl Coordinator {
             // No other owner has responded, and an error that names them would hide the cause.
             return self.complete(local.cx, put_id, Err(PutError::ClockSkew));
         }
-        let mut forward = PendingForward::new(put_id, hashed_key, put, Vec::new());
+        let mut forward = PendingForward::new(local.cx, put_id, hashed_key, put, Vec::new());
         // The next owner would ignore the claim of a skipped one.
         let must_wait = rejection.is_some_and(|rejection| match rejection {
             PutError::Overloaded => forward.ranking(local).is_routed,
@@ -208,9 +268,12 @@ impl Coordinator {
     }
 
     fn admit_forward(&mut self, local: &mut ShardContext<'_>, forward: PendingForward) {
-        if self.is_overloaded(local.cx) {
+        if self.is_overloaded_for(local.cx, &forward.put.order) {
             local.cx.stats.requests_overloaded += 1;
             return self.complete(local.cx, forward.put_id, Err(PutError::Overloaded));
+        }
+        if forward.put.key.is_crdt() {
+            self.silence.set_timer(local.cx);
         }
         let deadline = local.cx.deadline_after(forward.put.options.timeout_ms);
         let memory = self.memory.acquire(forward.put.mutation.size());
@@ -220,7 +283,13 @@ impl Coordinator {
 
     /// Chooses the coordinator of a put that no other node has, and acts on the choice.
     fn route_forward(&mut self, local: &mut ShardContext<'_>, id: RequestId) {
+        let Some(forward) = self.forwards.get(id) else { return debug_panic!("the put has ended") };
+        let has_lost_lock =
+            forward.relay_to.is_none() && self.has_lost_lock(local, &forward.put, &forward.skipped);
         let Some(forward) = self.forwards.get_mut(id) else { return debug_panic!("the put has ended") };
+        if has_lost_lock && let Err(error) = drop_ticket(&mut forward.put) {
+            return self.complete_forward(local.cx, id, Err(error));
+        }
         if forward.sender_window_us(local.cx) == 0 {
             return self.complete_forward(local.cx, id, Err(PutError::Overloaded));
         }
@@ -233,8 +302,17 @@ impl Coordinator {
                 forward.overloaded_owner = None;
                 self.coordinate_as_next_owner(local, id);
             }
-            Choice::Remote { owner, next_hop } => forward.send(local, owner, next_hop),
-            Choice::Wait(owner) => self.wait_for_coordinator(local.cx, id, owner),
+            Choice::Remote { owner, next_hop } => {
+                if !(self.silence.is_silent(next_hop) && self.bypass_coordinator(local, id, owner))
+                    && let Some(forward) = self.forwards.get_mut(id)
+                {
+                    forward.send(local, owner, next_hop);
+                }
+            }
+            Choice::Wait(owner) => self.wait_for_coordinator(local, id, owner),
+            Choice::Unavailable(_) | Choice::None if forward.put.order.is_barrier() => {
+                self.complete_forward(local.cx, id, Err(not_coordinator(local.cx.local_id())));
+            }
             Choice::Unavailable(owner) => {
                 // An unresponsive owner could hold the put until its deadline, and is only a last resort.
                 let may_fall_back =
@@ -250,15 +328,102 @@ impl Coordinator {
     }
 
     /// Routes a put again after a delay, or fails it if that would be too late. `owner` is the reason for the delay.
-    fn wait_for_coordinator(&mut self, cx: &mut StepContext, id: RequestId, owner: NodeId) {
+    fn wait_for_coordinator(&mut self, local: &mut ShardContext<'_>, id: RequestId, owner: NodeId) {
+        let Some(forward) = self.forwards.get(id) else { return debug_panic!("the put has ended") };
+        if self.silence.is_failover(local, forward.hashed_key.partition, forward.started_at)
+            && self.bypass_coordinator(local, id, owner)
+        {
+            return;
+        }
+        let cx = &mut *local.cx;
         let Some(forward) = self.forwards.get_mut(id) else { return debug_panic!("the put has ended") };
         if forward.remaining_us(cx) <= 2 * forward.backoff_us.delay() {
             return self.complete_forward(cx, id, Err(not_coordinator(owner)));
         }
-        cx.stats.puts_awaited_coordinator += u64::from(forward.backoff_us == BACKOFF_US);
+        cx.stats.puts_awaited_coordinator +=
+            u64::from(forward.backoff_us == BACKOFF_US && !forward.put.order.is_barrier());
         let at = cx.now.monotonic + forward.backoff_us.advance();
         forward.stage = Stage::Waiting(at);
         cx.timers.set(at, Timer::Forward(id));
+    }
+
+    /// Makes a put do without `owner`, which seems to have failed. Returns `false` if the put must wait for the failover.
+    fn bypass_coordinator(&mut self, local: &mut ShardContext<'_>, id: RequestId, owner: NodeId) -> bool {
+        let Some(forward) = self.forwards.get_mut(id) else { return false };
+        let attempt = if let Stage::Sent(attempt) = forward.stage { Some(attempt) } else { None };
+        let can_repeat = attempt
+            .map_or_else(|| is_plain_set(local, &forward.put), |attempt| attempt.timestamp_limit.is_some());
+        if stores_nothing(&forward.put) || forward.relay_to.is_some() && can_repeat {
+            let is_copy = forward.put.order.uses_copy();
+            self.complete_forward(
+                local.cx,
+                id,
+                Err(if is_copy { LOCK_LOST } else { PutError::OutcomeUnknown(owner.into()) }),
+            );
+            return true;
+        }
+        let owners = local
+            .cluster
+            .map
+            .all_owners(forward.hashed_key.partition)
+            .filter(|other| !forward.skipped.contains(other));
+        let (failed, others): (Vec<_>, Vec<_>) = owners.partition(|other| {
+            attempt.is_some() && *other == owner || self.silence.has_failed(local, *other)
+        });
+        if !can_repeat || others.is_empty() {
+            return false;
+        }
+        if let Some(Attempt { timestamp_limit: Some(limit), .. }) = attempt {
+            observe(local, &forward.put.key, limit);
+            self.repeated_puts.insert(forward.put_id, owner);
+        }
+        for other in failed {
+            forward.skip(other, ReplicaError::Timeout);
+        }
+        local.cx.stats.requests_unordered += u64::from(forward.put.order != PutOrder::Unordered);
+        forward.put.order = PutOrder::Unordered;
+        if let Some(id) = self.end_attempt(local.cx, id) {
+            self.route_forward(local, id);
+        }
+        true
+    }
+
+    /// Lets the puts that were sent to a failed node do without it, if they can.
+    pub(crate) fn check_forwards(&mut self, local: &mut ShardContext<'_>, awaited: &mut AwaitedPeers) {
+        let mut stranded = Vec::new();
+        for forward in self.forwards.iter().filter(|forward| forward.put.key.is_crdt()) {
+            match forward.stage {
+                Stage::Waiting(_) => {
+                    for owner in local.cluster.map.all_owners(forward.hashed_key.partition) {
+                        awaited.add(local, owner, forward.started_at);
+                    }
+                }
+                Stage::Sent(Attempt { owner, next_hop, .. }) => {
+                    let is_connected = local.cluster.coordination.route(next_hop).path == Path::Direct;
+                    match is_connected && !self.silence.has_failed(local, owner) {
+                        true => awaited.add(local, next_hop, forward.started_at),
+                        false => stranded.push((forward.id(), owner)),
+                    }
+                }
+            }
+        }
+        for (id, owner) in stranded {
+            self.bypass_coordinator(local, id, owner);
+        }
+    }
+
+    /// Returns the outcome of a put for its client. An error must not deny a first attempt that a silent node may still apply.
+    pub(crate) fn end_repetition(
+        &mut self,
+        put_id: PutId,
+        outcome: Result<peer::PutOutput, PutError>,
+    ) -> Result<peer::PutOutput, PutError> {
+        match (self.repeated_puts.remove(&put_id), outcome) {
+            (Some(owner), Err(error)) if error.retry_class() != RetryClass::Indeterminate => {
+                Err(PutError::OutcomeUnknown(owner.into()))
+            }
+            (_, outcome) => outcome,
+        }
     }
 
     /// Routes a put again after a delay, because its only possible coordinator is overloaded.
@@ -376,15 +541,32 @@ impl Coordinator {
         let local_id = local.cx.local_id();
         if owner != local_id {
             local.cx.stats.puts_relayed += 1;
-            let forward = PendingForward::new(put_id, hashed_key, put, skipped);
+            let forward = PendingForward::new(local.cx, put_id, hashed_key, put, skipped);
             return self.admit_forward(local, PendingForward { relay_to: Some(owner), ..forward });
         }
-        let ranking = Ranking::new(local, origin, hashed_key.partition, &put);
-        if ranking.is_routed && ranking.choose(&skipped) != Choice::Local {
-            if header.epoch < local.cluster.map.epoch(header.partition) {
-                local.cx.notify_global(ShardEvent::SendLayout(from));
-            }
-            return self.complete(local.cx, put_id, Err(not_coordinator(local_id)));
+        if header.epoch < local.cluster.map.epoch(header.partition) {
+            local.cx.notify_global(ShardEvent::SendLayout(from));
+        }
+        self.accept_forward(local, put_id, hashed_key, put, &skipped);
+    }
+
+    /// Coordinates a put that another node has forwarded after it `skipped` some owners, or rejects it.
+    pub(crate) fn accept_forward(
+        &mut self,
+        local: &mut ShardContext<'_>,
+        put_id: PutId,
+        hashed_key: HashedKey,
+        mut put: peer::Put,
+        skipped: &[NodeId],
+    ) {
+        if self.has_lost_lock(local, &put, skipped)
+            && let Err(error) = drop_ticket(&mut put)
+        {
+            return self.complete(local.cx, put_id, Err(error));
+        }
+        let ranking = Ranking::new(local, put_id.origin, hashed_key.partition, &put);
+        if ranking.is_routed && ranking.choose(skipped) != Choice::Local {
+            return self.complete(local.cx, put_id, Err(not_coordinator(local.cx.local_id())));
         }
         match self.check_can_coordinate(local, &hashed_key, &put) {
             Ok(()) => self.start_or_queue_put(local, put_id, hashed_key, put),
@@ -420,6 +602,16 @@ impl Coordinator {
         if forward.relay_to.is_some() {
             return self.complete_forward(local.cx, id, reply.outcome);
         }
+        if attempt.timestamp_limit.is_some() && reply.outcome == Err(PutError::Overloaded) {
+            forward.was_limit_rejected = true;
+            let Some(id) = self.end_attempt(local.cx, id) else { return };
+            return self.route_forward(local, id);
+        }
+        if not_started == Some(ReplicaError::NotCoordinator)
+            && let Err(error) = drop_ticket(&mut forward.put)
+        {
+            return self.complete_forward(local.cx, id, Err(error));
+        }
         forward.overloaded_owner = (reply.outcome == Err(PutError::Overloaded)).then_some(attempt.owner);
         // A slow link or a long queue can exceed the window although the owner is healthy.
         let may_be_late = attempt.start_by.since(local.cx.now.monotonic) < START_WINDOW_US / 2;
@@ -427,6 +619,11 @@ impl Coordinator {
             forward.window_us = u64::MAX;
             let Some(id) = self.end_attempt(local.cx, id) else { return };
             return self.route_forward(local, id);
+        }
+        let has_silent_owner =
+            from != attempt.owner && matches!(reply.outcome, Err(PutError::OutcomeUnknown(_)));
+        if has_silent_owner && self.bypass_coordinator(local, id, attempt.owner) {
+            return;
         }
         match (not_started, reply.outcome) {
             (Some(failure), _) => self.on_forward_not_started(local, id, from, failure),
@@ -480,7 +677,7 @@ impl Coordinator {
             forward.skip(owner, failure);
         }
         let Some(id) = self.end_attempt(local.cx, id) else { return };
-        if must_wait { self.wait_for_coordinator(local.cx, id, owner) } else { self.route_forward(local, id) }
+        if must_wait { self.wait_for_coordinator(local, id, owner) } else { self.route_forward(local, id) }
     }
 
     fn complete_forward(

@@ -9,7 +9,7 @@
 //! its value, so the get takes the layers that other replicas omit from the local cache, instead of having them transferred.
 
 use bytes::Bytes;
-use gramme_api::{BucketProperties, ClientGet, GetResult, HashedKey, Response};
+use gramme_api::{BucketProperties, ClientGet, CommandOrdering, GetResult, HashedKey, Response};
 use gramme_base::{Backoff, debug_panic};
 use gramme_cluster::{ClusterState, QuorumSpec};
 use gramme_gossip::MemberState;
@@ -20,14 +20,16 @@ use gramme_quorum::{
 use gramme_ring::{NodeId, PartitionId};
 use gramme_shard::{ShardContext, request_header, to_replica_error};
 use gramme_step::{ClientRequestId, Instant, RequestId, StepContext, Timer};
-use gramme_vclock::Context;
+use gramme_vclock::{Context, Dot};
 use gramme_wire::PeerMessage;
-use gramme_wire::peer::{self, KeyRange, Read, ReadReply, ReadReplyDecoder, Repair, ReplicaStatus};
+use gramme_wire::peer::{self, KeyRange, PutOrder, Read, ReadReply, ReadReplyDecoder, Repair, ReplicaStatus};
+use smallvec::SmallVec;
 
 use crate::Coordinator;
 use crate::fallback::{assign_fallback, assign_fallbacks_for_unreachable, max_fallbacks};
 use crate::put::{CurrentValue, PutEvent, Reader};
 use crate::range::{RangeEvent, ReplicaRows, rows_bytes};
+use crate::read_order::ReadOrder;
 use crate::read_router::ReadRoute;
 use crate::site::{is_usable_at_site, needs_site_owner, site_wait_end};
 use crate::table::{Entry, Request};
@@ -90,12 +92,16 @@ impl PendingQuery {
 }
 
 /// A get whose options have been validated and resolved.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct CheckedGet {
     pub(crate) hashed_key: HashedKey,
     pub(crate) projection: Option<Projection>,
     pub(crate) deadline: Instant,
     pub(crate) allow_mult: bool,
+    pub(crate) ordering: CommandOrdering,
+    /// Whether the get asks for one of several replicas, and therefore does not wait for another node as the coordinator.
+    pub(crate) prefers_any_replica: bool,
+    pub(crate) order: ReadOrder,
     r: QuorumSpec,
     pr: u8,
     zones: u8,
@@ -152,6 +158,10 @@ pub(crate) struct PendingGet {
     /// The time until which the get waits for an owner at this site, if it [needs one](needs_site_owner).
     site_wait_end: Option<Instant>,
     route: ReadRoute,
+    order: ReadOrder,
+    /// The parameters with which an ordered get starts again after a barrier.
+    parameters: Option<Box<CheckedGet>>,
+    unchanged: Option<Unchanged>,
     /// Whether the get has also queried the fallback nodes that may hold hints.
     includes_fallbacks: bool,
     /// The backoff before the get is retried to meet its session guarantee, in microseconds.
@@ -164,11 +174,23 @@ pub(crate) struct PendingGet {
     key_range: Option<Box<(KeyRange, Vec<ReplicaRows>)>>,
 }
 
+/// The versions in the coordinator's reply to an ordered get, and a time since which it has had them.
+#[derive(Debug)]
+struct Unchanged {
+    dots: SmallVec<Dot, 1>,
+    since: Instant,
+}
+
 impl Request for PendingGet {
     const DEADLINE_TIMER: Option<fn(RequestId) -> Timer> = Some(Timer::Get);
 }
 
 impl PendingGet {
+    /// Returns `true` if the get is ordered, and still needs the reply of its coordinator `node`.
+    fn is_awaiting_coordinator(&self, node: NodeId) -> bool {
+        self.order.coordinator() == Some(node) && !self.fsm.has_responded() && self.fsm.is_pending(node)
+    }
+
     /// Adds the layers that `reply` omits and that the local replica has cached.
     fn supply_layers(&self, local: &ShardContext<'_>, reply: &mut GetReply) {
         if let GetReply::Object(object) | GetReply::Ineligible(object, _) = reply
@@ -216,7 +238,12 @@ impl Entry<PendingGet> {
     }
 
     fn to_result(&self, local: &ShardContext<'_>, object: ReadObject) -> Result<GetResult, GetError> {
-        local.get_result(&self.hashed_key.key, object, self.allow_mult, self.fsm.owners_responded())
+        let (owners, age_us) = (self.fsm.owners_responded(), self.order.age_us(local.cx.now.monotonic));
+        let found = local.get_result(&self.hashed_key.key, object, self.allow_mult, owners, age_us)?;
+        // Another replica, or a follow-up request to the coordinator, may have returned later versions.
+        let unchanged = self.unchanged.as_ref().filter(|unchanged| self.fsm.replies_have(&unchanged.dots));
+        let validity = self.order.validity(unchanged.map(|unchanged| unchanged.since));
+        Ok(GetResult { validity, ..found })
     }
 
     /// Discards all replies so that the get can be sent again.
@@ -243,15 +270,18 @@ impl Entry<PendingGet> {
     /// Returns the session context, key range and projection to include in the read from `to`, if there are any.
     fn read_extras(&self, cx: &StepContext, to: NodeId) -> Option<Box<peer::ReadExtras>> {
         let projection = self.projection_for(cx, to);
+        let is_ordered = self.order.coordinator() == Some(to);
         let build = || {
             Box::new(peer::ReadExtras {
                 key_range: self.key_range.as_ref().map(|key_range| key_range.0.clone()),
                 session: self.session.clone(),
                 projection: projection.cloned(),
+                is_ordered,
                 ..peer::ReadExtras::default()
             })
         };
-        (!self.session.is_empty() || self.key_range.is_some() || projection.is_some()).then(build)
+        (!self.session.is_empty() || self.key_range.is_some() || projection.is_some() || is_ordered)
+            .then(build)
     }
 }
 
@@ -263,16 +293,45 @@ impl Coordinator {
         request_id: ClientRequestId,
         request: ClientGet,
     ) {
-        if request.key.is_strict() {
-            return self.start_strict_get(local, request_id, request);
+        let ticket = request.ticket;
+        if let Some(get) = self.admit_get(local, request_id, request) {
+            self.start_ordered_get(local, request_id, get, ticket);
         }
-        let ClientGet { key, options, projection } = request;
-        match self.check_get(local, key, &options) {
+    }
+
+    /// Like [`Self::start_client_get`], for a get that waits neither for the key's coordinator nor for its locks.
+    pub(crate) fn start_unordered_get(
+        &mut self,
+        local: &mut ShardContext<'_>,
+        request_id: ClientRequestId,
+        request: ClientGet,
+    ) {
+        if let Some(get) = self.admit_get(local, request_id, request) {
+            self.start_local_get(local, request_id, get);
+        }
+    }
+
+    /// Validates a client's get, and returns it unless it has failed or reads a strict key, which runs as a put.
+    fn admit_get(
+        &mut self,
+        local: &mut ShardContext<'_>,
+        request_id: ClientRequestId,
+        request: ClientGet,
+    ) -> Option<CheckedGet> {
+        if request.key.is_strict() {
+            self.start_strict_get(local, request_id, request);
+            return None;
+        }
+        let ClientGet { key, options, projection, ticket } = request;
+        match self.check_get(local, key, &options, ticket.is_some()) {
             Ok(get) => {
                 local.cx.stats.gets_coordinated += 1;
-                self.start_local_get(local, request_id, CheckedGet { projection, ..get });
+                Some(CheckedGet { projection, ..get })
             }
-            Err(error) => local.cx.reply(request_id, Response::Get(Err(error))),
+            Err(error) => {
+                local.cx.reply(request_id, Response::Get(Err(error)));
+                None
+            }
         }
     }
 
@@ -283,7 +342,9 @@ impl Coordinator {
         key: Key,
         options: &GetOptions,
     ) {
-        let error = match self.check_get(local, key, options) {
+        // The put has just passed the same check, or is exempt from it.
+        let is_admitted = matches!(requester, GetRequester::PendingPut(_));
+        let error = match self.check_get(local, key, options, is_admitted) {
             Ok(get) => return self.start_quorum_get(local, requester, get),
             Err(error) => error,
         };
@@ -308,7 +369,9 @@ impl Coordinator {
         requester: GetRequester,
         get: CheckedGet,
     ) {
+        let parameters = get.order.coordinator().map(|_| Box::new(get.clone()));
         let CheckedGet {
+            order,
             hashed_key,
             projection,
             deadline,
@@ -335,8 +398,12 @@ impl Coordinator {
             sloppy,
             // These requesters have already found that the replicas disagree.
             read_all: read_all || matches!(requester, GetRequester::Item(_) | GetRequester::Listing(_)),
-            site_wait_end: needs_site_owner.then(|| site_wait_end(local.cx.now.monotonic, deadline)),
+            site_wait_end: (needs_site_owner && parameters.is_none())
+                .then(|| site_wait_end(local.cx.now.monotonic, deadline)),
             route: ReadRoute::default(),
+            order,
+            parameters,
+            unchanged: None,
             includes_fallbacks,
             backoff_us,
             fsm,
@@ -365,9 +432,35 @@ impl Coordinator {
         }
         let read_all = get.read_all;
         let deadline = get.deadline();
-        get.route = self.read_router.route(local, partition, &mut get.fsm, read_all, deadline);
+        let coordinator = get.order.coordinator();
+        let Some(route) =
+            self.read_router.route(local, partition, &mut get.fsm, coordinator, read_all, deadline)
+        else {
+            return self.restart_after_barrier(local, id);
+        };
+        get.route = route;
         for to in get.fsm.participants() {
             send_first_read(local, id, get, to);
+        }
+    }
+
+    /// Ends an ordered get that cannot use the reply of its coordinator, and starts it again after a barrier.
+    fn restart_after_barrier(&mut self, local: &mut ShardContext<'_>, id: RequestId) {
+        self.queries.retain(|_, pending| pending.get != id);
+        match self.gets.remove(local.cx, id).map(|get| get.state) {
+            Some(PendingGet {
+                requester: GetRequester::Client(request_id), parameters: Some(get), ..
+            }) => {
+                self.send_barrier(local, request_id, *get, PutOrder::Barrier);
+            }
+            _ => debug_panic!("the get is not ordered"),
+        }
+    }
+
+    /// Stops the ordered gets from waiting for a reply from `coordinator`, which may have failed.
+    pub(crate) fn reorder_gets_awaiting(&mut self, local: &mut ShardContext<'_>, coordinator: NodeId) {
+        for id in self.gets.ids_where(|get| get.is_awaiting_coordinator(coordinator)) {
+            self.restart_after_barrier(local, id);
         }
     }
 
@@ -382,12 +475,18 @@ impl Coordinator {
     /// Sends the gets whose replies are late to the replicas that they have kept in reserve.
     pub fn on_hedge_timer(&mut self, local: &mut ShardContext<'_>) {
         self.read_router.on_timer();
-        let with_reserves = self.gets.iter().filter(|get| get.fsm.has_reserves());
-        let late = with_reserves.filter(|get| {
+        let lacks_coordinator =
+            |get: &PendingGet| get.order.coordinator().is_some_and(|node| get.is_awaiting_coordinator(node));
+        let can_hedge = self.gets.iter().filter(|get| get.fsm.has_reserves() || lacks_coordinator(get));
+        let late = can_hedge.filter(|get| {
             self.read_router.should_hedge(local.cx, get.route.hedge, get.fsm.pending_since_start())
         });
-        for id in late.map(Entry::id).collect::<Vec<_>>() {
-            self.read_from_reserves(local, id);
+        for (id, lacks_coordinator) in late.map(|get| (get.id(), lacks_coordinator(get))).collect::<Vec<_>>()
+        {
+            match lacks_coordinator {
+                true => self.restart_after_barrier(local, id),
+                false => self.read_from_reserves(local, id),
+            }
         }
         self.hedge_local_gets(local);
         self.end_site_waits_of_gets(local);
@@ -555,6 +654,7 @@ impl Coordinator {
 
     /// Sends the gets that are waiting for a node suspected of being down to fallback nodes as well.
     pub(crate) fn on_get_peer_suspect(&mut self, local: &mut ShardContext<'_>, node: NodeId) {
+        self.reorder_gets_awaiting(local, node);
         let is_waiting = |get: &PendingGet| get.fsm.is_pending(node) && !get.fsm.has_responded();
         for id in self.gets.ids_where(is_waiting) {
             self.read_from_reserves(local, id);
@@ -573,7 +673,7 @@ impl Coordinator {
 
     /// Lets gets continue without the owners at this site that have become unusable, or have not replied in time.
     pub(crate) fn end_site_waits_of_gets(&mut self, local: &mut ShardContext<'_>) {
-        for id in self.gets.ids_where(|get| get.fsm.is_awaiting_owner()) {
+        for id in self.gets.ids_where(|get| get.site_wait_end.is_some() && get.fsm.is_awaiting_owner()) {
             let Some(get) = self.gets.get_mut(id) else { continue };
             let end = get.site_wait_end.filter(|end| local.cx.now.monotonic < *end);
             if let Some(end) = end {
@@ -597,16 +697,17 @@ impl Coordinator {
         ShardContext { cx, cluster, .. }: &mut ShardContext<'_>,
         key: Key,
         options: &GetOptions,
+        is_admitted: bool,
     ) -> Result<CheckedGet, GetError> {
         let Some(properties) = cluster.properties(&key) else {
             return Err(GetError::UnknownType(key.bucket_type().to_owned()));
         };
-        let BucketProperties { r, pr, allow_mult, sloppy, read_all, .. } = properties;
-        options.r.resolve_positive(cluster.map.replication_factor(), r)?;
+        let BucketProperties { r, pr, allow_mult, sloppy, read_all, ordering, .. } = properties;
+        let replies = options.r.resolve_positive(cluster.map.replication_factor(), r)?;
         cluster.map.check_zones(options.zones)?;
         let r = QuorumSpec::new(options.r, r).with_zones(options.zones);
         let pr = options.pr.resolve(cluster.map.replication_factor(), pr)?;
-        if self.is_overloaded(cx) {
+        if !is_admitted && self.is_overloaded(cx) {
             cx.stats.requests_overloaded += 1;
             return Err(GetError::Overloaded);
         }
@@ -618,6 +719,9 @@ impl Coordinator {
             projection: None,
             deadline: cx.deadline_after(options.timeout_ms),
             allow_mult,
+            ordering,
+            prefers_any_replica: replies == 1 && cluster.map.replication_factor() > 1,
+            order: ReadOrder::Unordered,
             r,
             pr,
             zones: options.zones,
@@ -647,7 +751,14 @@ impl Coordinator {
             reply.header.status = ReplicaStatus::DoneSynced;
         }
         let counts = to_replica_error(reply.header.status).is_none();
-        self.read_router.on_reply(local.cx.now.monotonic, &get.route, &get.fsm, from, counts);
+        let now = local.cx.now.monotonic;
+        if reply.header.status != ReplicaStatus::Busy {
+            self.read_router.on_reply(now, &get.route, &get.fsm, from, counts);
+        }
+        let is_coordinator = get.is_awaiting_coordinator(from);
+        if is_coordinator && !counts {
+            return self.restart_after_barrier(local, id);
+        }
         if !self.reserve_memory(local, id, from, reply_bytes(&reply)) {
             return self.on_get_failure(local, id, from, ReplicaError::Overloaded);
         }
@@ -660,6 +771,13 @@ impl Coordinator {
         }
         let (mut reply, extras) = to_get_reply(reply, &mut get.decoder);
         get.supply_layers(local, &mut reply);
+        if is_coordinator && let GetReply::Object(object) = &reply {
+            let unchanged_us = extras.as_ref().map_or(0, |extras| extras.unchanged_us);
+            get.unchanged = Some(Unchanged {
+                dots: object.dots().collect(),
+                since: Instant(now.0.saturating_sub(unchanged_us)),
+            });
+        }
         if matches!(&reply, GetReply::Object(object) if !object.missing().is_empty())
             && extras.as_ref().is_none_or(|extras| extras.excerpt.is_none())
             && get.omit_above_bytes(local, from) == local.cx.limits.huge_value_bytes()
@@ -793,6 +911,9 @@ impl Coordinator {
         node: NodeId,
         failure: ReplicaError,
     ) {
+        if self.gets.get(id).is_some_and(|get| get.is_awaiting_coordinator(node)) {
+            return self.restart_after_barrier(local, id);
+        }
         self.update_get(local, id, |request| request.on_reply(node, GetReply::Failed(failure)));
     }
 

@@ -418,7 +418,7 @@ impl Coordinator {
         let candidate = |CandidateRow { row, key, .. }: &CandidateRow| {
             let options = GetOptions { r: *r, sloppy: Some(false), timeout_ms, ..GetOptions::default() };
             let projection = (key.is_crdt() && !query.with_values).then(|| index.projection());
-            let get = ClientGet { key: key.clone(), options, projection };
+            let get = ClientGet { projection, ..ClientGet::new(key.clone(), options) };
             Candidate {
                 query: id,
                 index: Arc::clone(index),

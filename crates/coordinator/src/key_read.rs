@@ -11,9 +11,10 @@ use std::collections::BTreeMap;
 use gramme_api::{ClientGet, Response};
 use gramme_base::debug_panic;
 use gramme_shard::ShardContext;
-use gramme_step::{Candidate, ClientRequestId, RequestId};
+use gramme_step::{Candidate, ClientRequestId, RequestId, StepContext};
 
 use crate::Coordinator;
+use crate::get::CheckedGet;
 
 /// The first ID of these gets. The IDs of watches count down from the maximum.
 const FIRST_READ_ID: u64 = 1 << 63;
@@ -24,6 +25,8 @@ pub(crate) enum KeyReader {
     Export(RequestId),
     /// An index query, which may run on another shard.
     Index(Box<Candidate>),
+    /// A client's get, which waits for a [barrier](crate::read_order) instead of a read.
+    Barrier(ClientRequestId, Box<CheckedGet>),
 }
 
 /// The reads in flight, by the ID of their get.
@@ -37,16 +40,22 @@ impl KeyReads {
     pub(crate) fn is_empty(&self) -> bool {
         self.readers.is_empty()
     }
+
+    /// Returns the ID for a request whose response goes to `reader`.
+    pub(crate) fn capture(&mut self, cx: &mut StepContext, reader: KeyReader) -> ClientRequestId {
+        let request_id = ClientRequestId(FIRST_READ_ID + self.started);
+        self.started += 1;
+        self.readers.insert(request_id, reader);
+        cx.capture_reply(request_id);
+        request_id
+    }
 }
 
 impl Coordinator {
     /// Starts the get of a key of this shard. `reader` receives the result only after this call has returned.
     pub(crate) fn start_key_read(&mut self, local: &mut ShardContext<'_>, reader: KeyReader, get: ClientGet) {
-        let request_id = ClientRequestId(FIRST_READ_ID + self.key_reads.started);
-        self.key_reads.started += 1;
-        self.key_reads.readers.insert(request_id, reader);
-        local.cx.capture_reply(request_id);
-        self.start_client_get(local, request_id, get);
+        let request_id = self.key_reads.capture(local.cx, reader);
+        self.start_unordered_get(local, request_id, get);
     }
 
     /// Handles the response to a read that this node has started for an export, an index query or a watch.
@@ -59,10 +68,15 @@ impl Coordinator {
         let Some(reader) = self.key_reads.readers.remove(&request_id) else {
             return self.on_watch_read(local, request_id, &response);
         };
-        let Response::Get(result) = response else { return debug_panic!("a get had another response") };
-        match reader {
-            KeyReader::Export(id) => self.on_export_read(local, id, result),
-            KeyReader::Index(candidate) => self.on_candidate_read(local, *candidate, result),
+        match (reader, response) {
+            (KeyReader::Export(id), Response::Get(result)) => self.on_export_read(local, id, result),
+            (KeyReader::Index(candidate), Response::Get(result)) => {
+                self.on_candidate_read(local, *candidate, result);
+            }
+            (KeyReader::Barrier(client, get), Response::Put(outcome)) => {
+                self.on_barrier(local, client, *get, &outcome);
+            }
+            _ => debug_panic!("a request had the response of another kind"),
         }
     }
 }

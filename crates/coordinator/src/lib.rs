@@ -11,12 +11,15 @@ mod index;
 mod key_read;
 mod list;
 mod local_get;
+mod lock;
 mod memory;
 mod put;
 mod range;
+mod read_order;
 mod read_router;
 mod round;
 mod route;
+mod silence;
 mod site;
 mod strict;
 mod table;
@@ -28,7 +31,7 @@ use gramme_quorum::{QuorumNotMet, ReplicaError};
 use gramme_ring::{Layout, NodeId, PartitionId};
 use gramme_shard::ShardContext;
 use gramme_step::{Instant, LoadFailed, ReplyTo, RequestId, StepContext, Timer};
-use gramme_wire::peer::ReadReply;
+use gramme_wire::peer::{PutOrder, ReadReply};
 
 use crate::dedup::{DedupTable, PutId};
 use crate::explain::PendingExplain;
@@ -39,9 +42,11 @@ use crate::index::PendingPage;
 use crate::key_read::KeyReads;
 use crate::list::PendingList;
 use crate::local_get::LocalGets;
+use crate::lock::{Gates, LockSets};
 use crate::put::{CompleteReads, PendingPut, PutEvent, PutQueues, ScriptLocks};
 use crate::range::PendingRange;
 use crate::read_router::ReadRouter;
+use crate::silence::Silence;
 use crate::strict::{ProposalEvent, Proposals};
 use crate::table::RequestTable;
 use crate::watch::Watches;
@@ -78,6 +83,7 @@ enum Kind {
     Query,
     /// A request for the digests that confirm local gets.
     Digests,
+    Lock,
 }
 
 impl Kind {
@@ -95,6 +101,7 @@ impl Kind {
         Self::Explain,
         Self::Query,
         Self::Digests,
+        Self::Lock,
     ];
 }
 
@@ -115,8 +122,17 @@ pub struct Coordinator {
     script_locks: ScriptLocks,
     proposals: Proposals,
     forwards: RequestTable<PendingForward>,
+    /// The puts that were sent to a silent node before they were repeated, each with that node.
+    repeated_puts: BTreeMap<PutId, NodeId>,
+    silence: Silence,
+    lock_sets: LockSets,
+    gates: Gates,
     /// The puts that must end before this node lowers a claim. See [`Self::is_drained`].
     draining: BTreeSet<Option<PutId>>,
+    /// Whether locks must end too.
+    is_draining_locks: bool,
+    /// The time until which a key may have writes from its previous coordinator that this node lacks.
+    routes_are_new_until: Instant,
     lists: RequestTable<PendingList>,
     index_queries: RequestTable<PendingPage>,
     key_reads: KeyReads,
@@ -149,7 +165,8 @@ impl Coordinator {
             + self.index_queries.len()
             + self.explains.len()
             + self.exports.len();
-        reads + self.puts.len() + self.put_queues.len() + self.proposals.len() + self.forwards.len()
+        let writes = self.puts.len() + self.put_queues.len() + self.proposals.len() + self.forwards.len();
+        reads + writes + self.lock_sets.len()
     }
 
     /// Asserts the invariants that hold between steps.
@@ -180,7 +197,8 @@ impl Coordinator {
         assert!(self.watches.is_empty(), "a watch has not ended");
         assert!(self.key_reads.is_empty(), "the read of a key has not ended");
         assert!(self.dedup.is_complete(), "a put has ended without an outcome");
-        assert!(self.script_locks.is_empty(), "a key is still locked");
+        assert!(self.script_locks.is_empty() && self.gates.is_empty(), "a key is still locked");
+        assert!(self.repeated_puts.is_empty(), "a repeated put has no outcome");
         assert!(self.memory.is_unused(), "request memory has leaked");
         assert_eq!(cx.timers.iter().find(Timer::belongs_to_request), None, "a request's timer remains");
     }
@@ -193,6 +211,15 @@ impl Coordinator {
         let max = cx.max_requests();
         let is_full = self.memory.is_full(cx.limits.in_flight_bytes);
         cx.open_requests > max || self.in_flight() >= 4 * max || is_full
+    }
+
+    /// Like [`Self::is_overloaded`], but admits any number of puts by the holders of locks. The requests that fill the shard may
+    /// be waiting for those.
+    fn is_overloaded_for(&self, cx: &StepContext, order: &PutOrder) -> bool {
+        match order.ticket() {
+            Some(_) => self.memory.is_full(cx.limits.in_flight_bytes),
+            None => self.is_overloaded(cx),
+        }
     }
 
     /// Returns the time for which a request that responds now may wait for late replies, in microseconds.
@@ -219,6 +246,7 @@ impl Coordinator {
             Kind::Explain => self.explains.contains(id),
             Kind::Query => self.queries.contains_key(&id),
             Kind::Digests => self.local_gets.contains_round_trip(id),
+            Kind::Lock => self.lock_sets.contains(id),
         })
     }
 
@@ -243,7 +271,8 @@ impl Coordinator {
             | Kind::List
             | Kind::Index
             | Kind::Export
-            | Kind::Digests => {}
+            | Kind::Digests
+            | Kind::Lock => {}
         }
     }
 
@@ -261,7 +290,8 @@ impl Coordinator {
             | Kind::Export
             | Kind::Explain
             | Kind::Query
-            | Kind::Digests => {}
+            | Kind::Digests
+            | Kind::Lock => {}
         }
     }
 
@@ -286,6 +316,7 @@ impl Coordinator {
             Kind::Explain => self.on_explain_failure(local, id, to, failure),
             Kind::Query => self.on_query_failure(local, id, failure),
             Kind::Digests => self.on_digests_failure(local, id, to),
+            Kind::Lock => self.on_lock_undelivered(local, id, to),
             // A local get sends no message under its own ID.
             Kind::LocalGet => {}
         }
@@ -305,7 +336,13 @@ impl Coordinator {
                 Kind::Put => self.on_put_peer_suspect(local, node),
                 Kind::Proposal => self.reroute_strict_reads(local, node),
                 Kind::Index => self.end_site_waits_of_rounds(local),
-                Kind::Forward | Kind::List | Kind::Export | Kind::Explain | Kind::Query | Kind::Digests => {}
+                Kind::Forward
+                | Kind::List
+                | Kind::Export
+                | Kind::Explain
+                | Kind::Query
+                | Kind::Digests
+                | Kind::Lock => {}
             }
         }
     }
@@ -331,7 +368,8 @@ impl Coordinator {
                 | Kind::List
                 | Kind::Explain
                 | Kind::Query
-                | Kind::Digests => {}
+                | Kind::Digests
+                | Kind::Lock => {}
             }
         }
     }
@@ -366,8 +404,10 @@ impl Coordinator {
                 let queries = self.queries.iter().filter(|(_, pending)| pending.query.node == node);
                 queries.map(|(id, _)| *id).collect()
             }
-            // An explain request waits until its deadline. `on_peer_down` handles the others separately.
-            Kind::LocalGet | Kind::Proposal | Kind::Forward | Kind::Explain | Kind::Digests => Vec::new(),
+            // An explain request waits until its deadline. `on_peer_down` and `silence` handle the others.
+            Kind::LocalGet | Kind::Proposal | Kind::Forward | Kind::Explain | Kind::Digests | Kind::Lock => {
+                Vec::new()
+            }
         }
     }
 
@@ -386,7 +426,7 @@ impl Coordinator {
                 Kind::List => self.restart_lists(local),
                 Kind::Index => self.restart_index_rounds(local),
                 Kind::Export => self.on_export_layout(local),
-                Kind::Forward | Kind::Explain | Kind::Query | Kind::Digests => {}
+                Kind::Forward | Kind::Explain | Kind::Query | Kind::Digests | Kind::Lock => {}
             }
         }
         self.wake_watches(local, |partition| changed.binary_search(&partition).is_ok());
@@ -418,7 +458,7 @@ impl Coordinator {
                 }
                 Kind::List => self.restart_lists(local),
                 Kind::Index => self.restart_index_rounds(local),
-                Kind::Forward | Kind::Export | Kind::Explain | Kind::Query | Kind::Digests => {}
+                Kind::Forward | Kind::Export | Kind::Explain | Kind::Query | Kind::Digests | Kind::Lock => {}
             }
         }
     }

@@ -14,12 +14,12 @@
 
 use std::collections::BTreeMap;
 
-use gramme_api::Response;
+use gramme_api::{GetResult, Response};
 use gramme_base::{debug_panic, planted};
 use gramme_object::{Object, ReadObject};
 use gramme_ring::NodeId;
 use gramme_shard::ShardContext;
-use gramme_step::{ClientRequestId, Effect, LoadFailed, RequestId};
+use gramme_step::{ClientRequestId, Effect, Instant, LoadFailed, RequestId};
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{ReadDigests, ReadDigestsReply};
 
@@ -46,6 +46,7 @@ enum Confirmation {
 struct Snapshot {
     object: ReadObject,
     leaf_digest: u128,
+    unchanged_since: Instant,
 }
 
 #[derive(Debug)]
@@ -138,11 +139,17 @@ impl Coordinator {
         {
             // Each of the peer's shards then answers one part of the list.
             queue.waiting.sort_unstable();
+            let ordered_key = |(_, id): &(u64, RequestId)| {
+                let get = &self.local_gets.gets.get(id)?.get;
+                (get.order.coordinator() == Some(*peer)).then(|| get.hashed_key.key.clone())
+            };
+            let mut ordered_keys: Vec<_> = queue.waiting.iter().map(ordered_key).collect();
+            while ordered_keys.pop_if(|key| key.is_none()).is_some() {}
             let (hashes, gets) = queue.waiting.drain(..).map(|(hash, id)| (hash, Some(id))).unzip();
             let id = local.cx.next_request_id();
             let layout = local.cluster.map.layout().id();
             queue.in_flight = Some(RoundTrip { id, gets });
-            let request = ReadDigests { layout, offset: 0, hashes };
+            let request = ReadDigests { layout, offset: 0, hashes, ordered_keys };
             local.cx.send(*peer, id, REQUEST_TTL_US, PeerMessage::ReadDigests(request));
         }
     }
@@ -154,6 +161,13 @@ impl Coordinator {
         id: RequestId,
         result: Result<(), LoadFailed>,
     ) {
+        let local_id = local.cx.local_id();
+        let is_busy = |get: &CheckedGet| {
+            get.order.coordinator() == Some(local_id) && self.is_busy(local, local_id, &get.hashed_key)
+        };
+        if self.local_gets.gets.get(&id).is_some_and(|local_get| is_busy(&local_get.get)) {
+            return self.convert_local_get(local, id);
+        }
         let Some(local_get) = self.local_gets.gets.get_mut(&id) else {
             return debug_panic!("the get has ended");
         };
@@ -171,7 +185,8 @@ impl Coordinator {
         if !local_get.memory.try_grow(object.size(), cx.limits.in_flight_bytes) {
             return self.convert_local_get(local, id);
         }
-        local_get.snapshot = Some(Snapshot { object, leaf_digest });
+        local_get.snapshot =
+            Some(Snapshot { object, leaf_digest, unchanged_since: store.unchanged_since(hashed_key.hash) });
         if !matches!(local_get.confirmation, Confirmation::Awaited(_)) {
             self.finish_local_get(local, id);
         }
@@ -232,7 +247,10 @@ impl Coordinator {
         self.read_router.on_local_get_served();
         let object = snapshot.object;
         local.cx.stats.record_siblings(object.sibling_count());
-        let found = local.get_result(&get.hashed_key.key, object, get.allow_mult, owners);
+        let age_us = get.order.age_us(local.cx.now.monotonic);
+        let found = local.get_result(&get.hashed_key.key, object, get.allow_mult, owners, age_us);
+        let found = found
+            .map(|found| GetResult { validity: get.order.validity(Some(snapshot.unchanged_since)), ..found });
         local.cx.stats.gets_served_locally += 1;
         local.cx.stats.gets_failed += u64::from(found.is_err());
         local.cx.reply(request_id, Response::Get(found));

@@ -22,6 +22,7 @@ mod apply;
 mod combine;
 mod compaction;
 mod layers;
+mod queue;
 mod response;
 mod script;
 
@@ -31,7 +32,8 @@ use gramme_api::{BucketDurability, BucketProperties, ClientPut, HashedKey, Respo
 use gramme_base::{Codec, debug_panic, planted};
 use gramme_cluster::{ClusterState, PartitionMap, QuorumSpec};
 use gramme_object::{
-    CrdtOutcome, Freshness, Mutation, MutationError, MutationResult, Object, OutgoingObject, Replies, limits,
+    CrdtOutcome, Freshness, Mutation, MutationError, MutationResult, Object, OutgoingObject, Replies,
+    Timestamp, limits,
 };
 use gramme_quorum::{
     Ack, ActorEpoch, GetError, GetOptions, PutAction, PutError, PutFsm, PutOptions, PutRequirements, Quorum,
@@ -46,20 +48,21 @@ use gramme_step::{
 use gramme_vclock::{Context, Dot};
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{
-    self, Durability, Priority, PutOutput, ReplicaStatus, ReplyHeader, Write, WriteReply,
+    self, Durability, Priority, PutOrder, PutOutput, ReplicaStatus, ReplyHeader, Write, WriteReply,
 };
 
 pub(crate) use self::apply::CurrentValue;
 use self::apply::{Applied, apply_mutation, lacks_memory};
-pub(crate) use self::combine::PutQueues;
 pub(crate) use self::compaction::{CompleteReads, Reader};
 use self::layers::Resend;
+pub(crate) use self::queue::{PutQueues, WaitingPut};
 use self::response::{build_result, send_outcome, should_shorten_context};
 pub(crate) use self::script::{Execution, ScriptLocks, execute};
 use crate::dedup::{DedupResult, DedupWindow, PutId, PutRequester};
 use crate::fallback::{assign_fallback, assign_fallbacks_for_unreachable, max_fallbacks};
 use crate::forward::not_coordinator;
 use crate::get::GetRequester;
+use crate::lock::{PrivateCopy, drop_ticket};
 use crate::route::{Choice, Ranking};
 use crate::strict::{check_can_propose, is_strict_read};
 use crate::table::{Entry, Request};
@@ -70,6 +73,8 @@ use crate::{Coordinator, failed_at};
 const DEDUP_GRACE_US: u64 = 5_000_000;
 /// How long a put waits past its quorum to return a shorter causal context, in microseconds.
 const SHORT_CONTEXT_TIMEOUT_US: u64 = 100_000;
+/// How long a put that overwrites its key waits for a read, before it continues without one, in milliseconds.
+const OPTIONAL_READ_TIMEOUT_MS: u32 = 100;
 
 /// An event that advances a put that has written nothing yet.
 pub(crate) enum PutEvent {
@@ -108,10 +113,13 @@ struct PutParams {
     durability: PutDurability,
     /// The result of [`is_provisional`] when the put started.
     is_provisional: bool,
+    order: PutOrder,
+    timestamp_limit: Option<Timestamp>,
 }
 
 /// The stage of a put. Each variant has the put's data, and its progress within the stage.
 #[derive(Debug)]
+#[expect(clippy::large_enum_variant, reason = "the table of puts already boxes each one")]
 enum Stage {
     /// Nothing has been written, so the put can fail without effect, or start again on any owner.
     Preparing(Draft, Awaiting),
@@ -127,6 +135,8 @@ struct Draft {
     current: Option<CurrentValue>,
     /// What the put has learned from a read of every owner.
     freshness: Freshness,
+    /// The private copy that an earlier put of the same client has left, if this one continues with it.
+    copy: Option<Box<PrivateCopy>>,
 }
 
 /// The operation that a put waits for before it can apply its mutation.
@@ -164,7 +174,7 @@ enum ResponseState {
 /// The reason that a put ends.
 enum Exit {
     /// The put's commands left the key unchanged.
-    Unchanged(Replies),
+    Unchanged(Box<PutOutput>),
     /// The put failed before it wrote anything.
     Failed(PutError),
     /// The put has written nothing, and starts again from the beginning. If this node has a `rejection` for it,
@@ -219,7 +229,10 @@ impl PendingPut {
 ///
 /// The local replica is never enough, because it may have missed writes while this node was down,
 /// isolated or merely slower than the other owners.
-fn must_read(hashed_key: &HashedKey, mutation: &Mutation) -> bool {
+fn must_read(hashed_key: &HashedKey, mutation: &Mutation, order: &PutOrder) -> bool {
+    if order.uses_copy() {
+        return order.begins_copy();
+    }
     mutation.depends_on_value()
         && !(planted!(CrdtTrustLocalReplica) && mutation.is_additive())
         && !(planted!(CrdtSkipQuorumRead) && hashed_key.key.is_crdt() && !mutation.is_additive())
@@ -298,12 +311,17 @@ impl Coordinator {
     pub(crate) fn on_put(&mut self, local: &mut ShardContext<'_>, id: RequestId, event: PutEvent) {
         // The put may have timed out or started again.
         let Some(put) = self.puts.get_mut(id) else { return };
-        let Stage::Preparing(draft, awaiting) = &mut put.stage else {
+        let Stage::Preparing(draft, awaiting) = &mut put.state.stage else {
             return debug_panic!("the put has already been written");
         };
         *awaiting = match (&*awaiting, event) {
             (Awaiting::Read, PutEvent::ReadCompleted(Ok(found))) => {
                 draft.current = Some(found);
+                Awaiting::Key(None)
+            }
+            (Awaiting::Read, PutEvent::ReadCompleted(Err(_)))
+                if !must_read(&put.state.hashed_key, &draft.mutation, &put.state.params.order) =>
+            {
                 Awaiting::Key(None)
             }
             (Awaiting::Read, PutEvent::ReadCompleted(Err(error))) => {
@@ -344,7 +362,7 @@ impl Coordinator {
         let Stage::Preparing(draft, awaiting) = stage else { return debug_panic!("a put was applied twice") };
         let Awaiting::Key(scripts) = awaiting else { return debug_panic!("the put awaits {awaiting:?}") };
         debug_assert!(
-            draft.current.is_some() || !must_read(hashed_key, &draft.mutation),
+            draft.current.is_some() || !must_read(hashed_key, &draft.mutation, &params.order),
             "the put has not read"
         );
         if self.script_locks.wait_if_locked(&hashed_key.key, id) {
@@ -356,7 +374,8 @@ impl Coordinator {
         let exit =
             match apply_mutation(local, hashed_key, params, draft, scripts.take(), &self.complete_reads) {
                 Ok(Applied::Changed(result, replies)) => {
-                    let is_paced = !draft.current.as_ref().is_some_and(CurrentValue::has_small_writes);
+                    let is_paced = draft.mutation.depends_on_value()
+                        && !draft.current.as_ref().is_some_and(CurrentValue::has_small_writes);
                     let bytes = store_and_replicate(local, put, result, replies);
                     // A touch arrives without a value, but now holds the value in memory.
                     put.memory = self.memory.acquire(bytes);
@@ -389,7 +408,15 @@ impl Coordinator {
                         Err(error) => Exit::Failed(error),
                     }
                 }
-                Ok(Applied::Unchanged(replies)) => Exit::Unchanged(replies),
+                Ok(Applied::Unchanged(replies)) => {
+                    Exit::Unchanged(Box::new(PutOutput { replies, ..PutOutput::default() }))
+                }
+                Ok(Applied::Open(copy, output)) => {
+                    let (key, order, bytes) =
+                        (hashed_key.key.clone(), params.order.clone(), draft.mutation.size());
+                    self.keep_copy(&key, &order, *copy, bytes)
+                        .map_or_else(Exit::Failed, |()| Exit::Unchanged(output))
+                }
                 Ok(Applied::Outdated) => Exit::Retry { rejection: None },
                 Err(PutError::DiskFull) if shares_ownership(local, hashed_key.partition) => {
                     Exit::Retry { rejection: Some(PutError::DiskFull) }
@@ -451,17 +478,22 @@ impl Coordinator {
                 }
                 self.notify_puts_ended(local.cx);
             }
-            (Stage::Preparing(..), Exit::Unchanged(replies)) => {
-                self.complete(local.cx, put_id, Ok(PutOutput { replies, ..PutOutput::default() }));
-            }
+            (Stage::Preparing(..), Exit::Unchanged(output)) => self.complete(local.cx, put_id, Ok(*output)),
             (Stage::Preparing(..), Exit::Failed(error)) => {
                 local.cx.stats.puts_too_many_siblings += u64::from(error.code() == "too-many-siblings");
                 self.complete(local.cx, put_id, Err(error));
             }
             (Stage::Preparing(Draft { mutation, .. }, _), Exit::Retry { rejection }) => {
                 let options = PutOptions { timeout_ms, ..params.options };
-                let put =
-                    peer::Put { key: hashed_key.key, mutation, options, read_options: params.read_options };
+                let PutParams { read_options, order, timestamp_limit, .. } = params;
+                let put = peer::Put {
+                    key: hashed_key.key,
+                    mutation,
+                    options,
+                    read_options,
+                    order,
+                    timestamp_limit,
+                };
                 self.start_again(local, put_id, put, rejection);
             }
             (Stage::Replicating(..), _) | (Stage::Preparing(..), Exit::Replicated) => {
@@ -514,7 +546,11 @@ impl Coordinator {
         }
         // Checked after deduplication: the original put may have been stored before the bucket became
         // read-only.
-        if !restores && local.cluster.properties(&put.key).is_some_and(|properties| properties.read_only) {
+        let is_write = !matches!(put.order, PutOrder::Locked(_, peer::LockedStep::Read { .. }));
+        if is_write
+            && !restores
+            && local.cluster.properties(&put.key).is_some_and(|properties| properties.read_only)
+        {
             return self.complete(local.cx, put_id, Err(PutError::ReadOnly));
         }
         // A delete can remove a key that a change of the patterns has left behind.
@@ -536,8 +572,13 @@ impl Coordinator {
         local: &mut ShardContext<'_>,
         put_id: PutId,
         hashed_key: HashedKey,
-        put: peer::Put,
+        mut put: peer::Put,
     ) {
+        if self.has_lost_lock(local, &put, &[])
+            && let Err(error) = drop_ticket(&mut put)
+        {
+            return self.complete(local.cx, put_id, Err(error));
+        }
         if Ranking::new(local, put_id.origin, hashed_key.partition, &put).choose(&[]) != Choice::Local {
             return self.start_forward(local, put_id, hashed_key, put, None);
         }
@@ -589,6 +630,9 @@ impl Coordinator {
         let no_coordinator = |failure| PutError::NoCoordinator(failed_at(cx.local_id(), failure));
         if !store.owns(hashed_key.partition) {
             return Err(no_coordinator(ReplicaError::NotOwner));
+        }
+        if put.order.is_barrier() {
+            return Ok(());
         }
         if store.check_eligible(hashed_key.partition) == Err(Ineligible::Recovering) {
             return Err(no_coordinator(ReplicaError::Recovering));
@@ -646,6 +690,10 @@ impl Coordinator {
                 Ok(params) => params,
                 Err(error) => return self.complete(local.cx, put_id, Err(error)),
             };
+        let copy = match self.copy_for(&request) {
+            Ok(copy) => copy,
+            Err(error) => return self.complete(local.cx, put_id, Err(error)),
+        };
         local.cx.stats.puts_coordinated += 1;
         // A fallback stores the puts that it coordinates as hints for the first owner.
         let hashed_key = match local.store.owns(hashed_key.partition) {
@@ -655,29 +703,32 @@ impl Coordinator {
             }
         };
         let is_provisional = is_provisional(local, hashed_key.partition, &request);
-        let peer::Put { mutation, options, read_options, .. } = request;
-        // During a transfer, each owner set needs a synced replica, and this node may be in only one of the
-        // sets.
-        let is_in_all = local.cluster.map.is_in_all_sets(hashed_key.partition, local.cx.local_id());
-        let is_eligible = local.store.check_eligible(hashed_key.partition).is_ok() && is_in_all;
-        let durability = match mutation
-            .context
-            .as_ref()
-            .is_some_and(|read| should_shorten_context(read, options.return_body))
-        {
-            // This applies to about every sixteenth put in a chain. Syncing allows a short context regardless
-            // of the bucket's durability.
-            true => PutDurability::SYNCED,
-            false if options.test_next => PutDurability::SYNCED,
-            false => PutDurability::for_bucket(properties.durability, requirements.dw, is_eligible),
-        };
+        // A write with an earlier timestamp than the last one of the previous coordinator would be lost.
+        let may_lack_writes = local.cx.now.monotonic < self.routes_are_new_until
+            && Ranking::new(local, put_id.origin, hashed_key.partition, &request).is_routed
+            && copy.is_none()
+            && !planted!(BlindAfterHandover);
+        let peer::Put { mutation, options, read_options, order, timestamp_limit, .. } = request;
+        let durability =
+            durability_of(local, hashed_key.partition, &mutation, &options, &properties, requirements.dw);
         let fsm = PutFsm::new(&local.cluster.map.write_sets(hashed_key.partition, quorum), requirements);
         let deadline = local.cx.deadline_after(options.timeout_ms);
         let memory = self.memory.acquire(mutation.size());
-        let params = PutParams { options, read_options, properties, quorum, durability, is_provisional };
-        let read =
-            must_read(&hashed_key, &mutation).then(|| options_for_read(local.cluster, &params, &mutation));
-        let draft = Draft { mutation, current: None, freshness: Freshness::Quorum };
+        let params = PutParams {
+            options,
+            read_options,
+            properties,
+            quorum,
+            durability,
+            is_provisional,
+            order,
+            timestamp_limit,
+        };
+        let is_optional = !mutation.depends_on_value() && may_lack_writes;
+        let read = (must_read(&hashed_key, &mutation, &params.order) || is_optional)
+            .then(|| options_for_read(local.cluster, &params, &mutation));
+        let current = copy.as_deref().map(CurrentValue::of_copy);
+        let draft = Draft { mutation, current, freshness: Freshness::Quorum, copy };
         let stage =
             Stage::Preparing(draft, if read.is_some() { Awaiting::Read } else { Awaiting::Key(None) });
         let put = self.puts.insert(
@@ -707,7 +758,7 @@ impl Coordinator {
         let Some(properties) = cluster.properties(&put.key) else {
             return Err(PutError::UnknownType(put.key.bucket_type().to_owned()));
         };
-        if self.is_overloaded(cx) {
+        if self.is_overloaded_for(cx, &put.order) {
             cx.stats.requests_overloaded += 1;
             return Err(PutError::Overloaded);
         }
@@ -867,8 +918,7 @@ impl Coordinator {
             Stage::Preparing(draft, _) => {
                 // After `Disk`, the forwarding node would take a routed put to a second coordinator, although this
                 // one is merely slow.
-                let is_slow =
-                    must_read(hashed_key, &draft.mutation) || self.script_locks.is_locked(&hashed_key.key);
+                let is_slow = hashed_key.key.is_crdt() || draft.mutation.depends_on_value();
                 let error = if is_slow { PutError::Overloaded } else { PutError::Disk };
                 return self.end_put(local, id, Exit::Failed(error));
             }
@@ -898,9 +948,11 @@ impl Coordinator {
         put_id: PutId,
         outcome: Result<PutOutput, PutError>,
     ) {
-        if self.put_queues.is_running(put_id) {
-            return self.complete_batch(cx, put_id, outcome);
+        if let Some(batch) = self.put_queues.end(put_id) {
+            return self.complete_batch(cx, put_id, batch, outcome);
         }
+        let outcome = self.gates.end_put(put_id, outcome);
+        let outcome = self.end_repetition(put_id, outcome);
         let mut requesters = self.dedup.complete(put_id, &outcome);
         let last = requesters.pop();
         for requester in requesters {
@@ -960,7 +1012,7 @@ impl Coordinator {
             matches!(
                 put.stage,
                 Stage::Preparing(_, Awaiting::Read | Awaiting::CompleteRead | Awaiting::Key(None))
-            )
+            ) && !self.put_queues.is_ordered(&put.hashed_key.key)
         };
         for id in self.puts.ids_where(|put| is_reading(put) && self.draining.contains(&Some(put.put_id))) {
             let rejection = Some(not_coordinator(local.cx.local_id()));
@@ -989,7 +1041,12 @@ impl Coordinator {
             Err(error) if self.dedup.is_forwarded(put_id) || self.put_queues.is_combined(put_id) => {
                 self.complete(local.cx, put_id, Err(error));
             }
-            Err(error) => self.start_forward(local, put_id, hashed_key, put, Some(&error)),
+            Err(error) => {
+                if let Some(running) = self.put_queues.end(put_id) {
+                    self.advance_queue(local.cx, running.key, 0);
+                }
+                self.start_forward(local, put_id, hashed_key, put, Some(&error));
+            }
         }
     }
 
@@ -1035,6 +1092,27 @@ fn put_requirements(
     Ok(PutRequirements { pw, dw: synced.max(min) })
 }
 
+/// Returns which replicas sync a put that this node coordinates, and that needs `dw` synced replicas.
+fn durability_of(
+    local: &ShardContext<'_>,
+    partition: PartitionId,
+    mutation: &Mutation,
+    options: &PutOptions,
+    properties: &BucketProperties,
+    dw: u8,
+) -> PutDurability {
+    // This applies to about every sixteenth put in a chain. Syncing allows a short context regardless of the bucket's durability.
+    let shortens =
+        mutation.context.as_ref().is_some_and(|read| should_shorten_context(read, options.return_body));
+    if shortens || options.test_next {
+        return PutDurability::SYNCED;
+    }
+    // During a transfer, each owner set needs a synced replica, and this node may be in only one of the sets.
+    let is_in_all = local.cluster.map.is_in_all_sets(partition, local.cx.local_id());
+    let is_eligible = local.store.check_eligible(partition).is_ok() && is_in_all;
+    PutDurability::for_bucket(properties.durability, dw, is_eligible)
+}
+
 /// Returns `true` if the local replica is provisional, and `put` needs no other acknowledgment.
 fn is_provisional(local: &ShardContext<'_>, partition: PartitionId, put: &peer::Put) -> bool {
     if !local.serves_provisionally(partition, &put.key) || put.key.is_strict() || put.options.zones > 1 {
@@ -1054,7 +1132,12 @@ fn is_provisional(local: &ShardContext<'_>, partition: PartitionId, put: &peer::
 fn options_for_read(cluster: &ClusterState, params: &PutParams, mutation: &Mutation) -> GetOptions {
     let mut options = GetOptions { timeout_ms: params.options.timeout_ms, ..params.read_options.clone() };
     // Reading must not make a write that can merge with unobserved ones less available than W requires.
-    if mutation.is_additive() {
+    let is_optional = !mutation.depends_on_value() && !params.order.uses_copy();
+    if is_optional {
+        options.timeout_ms = OPTIONAL_READ_TIMEOUT_MS.min(options.timeout_ms / 4);
+        options.session.clear();
+    }
+    if is_optional || mutation.is_additive() && !params.order.uses_copy() {
         let replicas = cluster.map.replication_factor();
         let bucket = &params.properties;
         let smaller = |read: Quorum, bucket_read, write: Quorum, bucket_write| match (

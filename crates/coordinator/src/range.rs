@@ -106,7 +106,7 @@ impl PendingRange {
             let object =
                 agreed_object(replicas.iter().map(|(_, stored, _)| *stored)).filter(|_| is_everywhere);
             let result = object
-                .map(|object| local.get_result(key, ReadObject::Whole(object), allow_mult, owners))
+                .map(|object| local.get_result(key, ReadObject::Whole(object), allow_mult, owners, 0))
                 .transpose()?;
             self.rows
                 .push_back((key.clone(), result.map_or(RangeRowState::Divergent, RangeRowState::Resolved)));

@@ -251,20 +251,33 @@ impl ReadRouter {
 
     /// Chooses the replicas that `get` queries first, and sets the hedge timer if it keeps others in reserve.
     ///
-    /// If `reads_all` is `true`, no replica is kept in reserve.
+    /// If `reads_all` is `true`, no replica is kept in reserve. If the get needs the reply of a `coordinator`, returns `None`
+    /// unless that node is likely to give it in time.
     pub(crate) fn route(
         &mut self,
         local: &mut ShardContext<'_>,
         partition: PartitionId,
         get: &mut GetFsm,
+        coordinator: Option<NodeId>,
         reads_all: bool,
         deadline: Instant,
-    ) -> ReadRoute {
+    ) -> Option<ReadRoute> {
         let now = local.cx.now.monotonic;
         let local_id = local.cx.local_id();
         let needs_repair = self.rank(local, partition, get.participants().filter(|node| get.is_owner(*node)));
+        if let Some(coordinator) = coordinator {
+            self.candidates
+                .iter()
+                .find(|candidate| candidate.node == coordinator && !candidate.rank.is_avoided)?;
+            get.await_one_of(vec![coordinator]);
+        }
         if !(self.count_get() || reads_all || needs_repair) {
-            get.query_quorum_of(self.candidates.iter().map(|candidate| candidate.node));
+            let others = self
+                .candidates
+                .iter()
+                .map(|candidate| candidate.node)
+                .filter(|node| Some(*node) != coordinator);
+            get.query_quorum_of(coordinator.into_iter().chain(others));
             if self.has_replacement_in_reserve(get) {
                 get.release_reserves();
             }
@@ -278,11 +291,11 @@ impl ReadRouter {
         let delay = queried().map(|candidate| candidate.hedge_delay).max().unwrap_or(0);
         let next = self.candidates.iter().find(|candidate| !is_queried(candidate));
         let hedge = Hedge::new(now, delay.max(next.map_or(0, |next| next.distance_us)), deadline);
-        if get.has_reserves() {
-            local.cx.stats.gets_from_quorum += 1;
+        local.cx.stats.gets_from_quorum += u64::from(get.has_reserves());
+        if get.has_reserves() || coordinator.is_some() {
             self.set_timer(local.cx, hedge.due_at);
         }
-        ReadRoute { value_source, hedge }
+        Some(ReadRoute { value_source, hedge })
     }
 
     /// Returns `true` if `get` queries an avoided owner because the next one is distant.
@@ -328,8 +341,9 @@ impl ReadRouter {
         let own = suitable().find(|candidate| candidate.node == local_id)?;
         // Among equals, always choose the same peer, so that gets share requests. Each node prefers another one.
         let order = |candidate: &&Candidate| (candidate.rank, candidate.node.0.wrapping_sub(local_id.0));
-        let peer = match quorum.required {
-            2 => Some(suitable().filter(|candidate| candidate.node != local_id).min_by_key(order)?),
+        let peer = match (quorum.required, get.order.coordinator().filter(|node| *node != local_id)) {
+            (_, Some(coordinator)) => Some(suitable().find(|candidate| candidate.node == coordinator)?),
+            (2, None) => Some(suitable().filter(|candidate| candidate.node != local_id).min_by_key(order)?),
             _ => None,
         };
         // The get may have to wait for an earlier request to the peer. That matters only if replies are slow.
@@ -338,13 +352,18 @@ impl ReadRouter {
         let peer = peer.map(|peer| peer.node);
         let next = self.candidates.get(usize::from(quorum.required));
         let mut hedge = Hedge::new(now, delay.max(next.map_or(0, |next| next.distance_us)), get.deadline);
-        if next.is_none() {
+        if next.is_none() && get.order.coordinator().is_none() {
             // A new start would only ask the same owners again.
             hedge.forced_at = get.deadline;
         }
         self.count_get();
         self.set_timer(local.cx, hedge.due_at);
         Some((peer, hedge))
+    }
+
+    /// Returns the time after which a reply from `node` is late, in microseconds.
+    pub(crate) fn hedge_delay(&self, node: NodeId) -> u64 {
+        self.nodes.get(&node).map_or(MIN_HEDGE_DELAY_US, Observed::hedge_delay)
     }
 
     pub(crate) const fn on_local_get_served(&mut self) {

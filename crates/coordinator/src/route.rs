@@ -3,7 +3,8 @@
 //! Any owner can coordinate a put that does not depend on the current value. Two owners that evaluate a
 //! condition at the same time could both find it true, however. A put that depends on the current value is
 //! therefore *routed*: it runs at the key's first owner, as in section 4.5 of the Dynamo paper. That owner applies
-//! each put to the result of the previous one.
+//! each put to the result of the previous one. From cluster version 2 on, so does every other put of a Redis key, which could
+//! otherwise be lost to a concurrent one or bypass a lock.
 //!
 //! The order of the owners depends on their phases and on the key's [`RoutingGroup`]. A sender's view of it can be
 //! outdated, so the receiver chooses again. It starts the put only if it is first, and no other owner still
@@ -16,16 +17,19 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use gramme_api::{CoordinatorScope, HashedKey};
-use gramme_base::planted;
+use gramme_base::{ClusterVersion, planted};
 use gramme_cluster::{ClusterState, Path, Route};
 use gramme_object::Key;
-use gramme_ring::{NodeId, PartitionId};
+use gramme_ring::{KeyHash, NodeId, PartitionId};
 use gramme_router::RoutingGroup;
 use gramme_shard::ShardContext;
-use gramme_wire::peer::{Claim, Degradation, Phase, Put};
+use gramme_wire::peer::{Claim, Degradation, Phase, Put, PutOrder};
 
 use crate::Coordinator;
 use crate::dedup::PutId;
+
+/// The time after a change of the routes during which a coordinator may lack writes of its predecessor, in microseconds.
+const NEW_ROUTES_US: u64 = 5_000_000;
 
 /// What to do next with a put.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -52,17 +56,26 @@ pub(crate) struct Ranking<'a> {
     pub(crate) is_routed: bool,
     /// The zone whose owners are preferred.
     zone: Option<&'a str>,
+    /// The owner at which the put's client holds a lock. It remains the coordinator until that lock ends.
+    locked_at: Option<NodeId>,
 }
 
 impl<'a> Ranking<'a> {
     /// Ranks the owners for a put that entered the cluster at the node or native client `origin`.
     pub(crate) fn new(local: &ShardContext<'a>, origin: u64, partition: PartitionId, put: &Put) -> Self {
-        let needs_routing = put.key.is_strict() || put.mutation.depends_on_value() && !planted!(NoRouting);
+        let is_ordered = put.key.is_crdt()
+            && put.order != PutOrder::Unordered
+            && local.cluster.map.layout().cluster_version() >= ClusterVersion::SECOND
+            && (put.order != PutOrder::Queued || !planted!(SetAtAnyOwner));
+        let needs_routing =
+            put.key.is_strict() || put.mutation.depends_on_value() && !planted!(NoRouting) || is_ordered;
         let ranking = Self::of_key(local, origin, partition, &put.key);
-        Self { is_routed: ranking.is_routed && needs_routing, ..ranking }
+        let locked_at = put.order.ticket().map(|ticket| ticket.coordinator);
+        Self { is_routed: ranking.is_routed && needs_routing, locked_at, ..ranking }
     }
 
-    fn of_key(local: &ShardContext<'a>, origin: u64, partition: PartitionId, key: &Key) -> Self {
+    /// Ranks the owners for the routed puts of `key`.
+    pub(crate) fn of_key(local: &ShardContext<'a>, origin: u64, partition: PartitionId, key: &Key) -> Self {
         let scope = scope_of(local.cluster, key);
         let layout = local.cluster.map.layout();
         let local_id = local.cx.local_id();
@@ -81,7 +94,7 @@ impl<'a> Ranking<'a> {
         partition: PartitionId,
         group: RoutingGroup,
     ) -> Self {
-        Self { cluster, local_id, partition, group, is_routed: true, zone: None }
+        Self { cluster, local_id, partition, group, is_routed: true, zone: None, locked_at: None }
     }
 
     fn route(&self, owner: NodeId) -> Route {
@@ -152,6 +165,12 @@ impl<'a> Ranking<'a> {
 
     /// Chooses the coordinator among the owners that are not `skipped`.
     pub(crate) fn choose(&self, skipped: &[NodeId]) -> Choice {
+        match self.locked_at.map(|owner| (owner, self.route(owner).path)) {
+            Some((owner, _)) if owner == self.local_id => return Choice::Local,
+            Some((owner, Path::Via(next_hop))) => return Choice::Remote { owner, next_hop },
+            Some((owner, _)) => return Choice::Remote { owner, next_hop: owner },
+            None => {}
+        }
         let mut owners = self.cluster.map.all_owners(self.partition).filter(|owner| !skipped.contains(owner));
         if !self.is_routed && owners.any(|owner| owner == self.local_id) && !self.avoids_local_disk(skipped) {
             return Choice::Local;
@@ -175,6 +194,12 @@ fn scope_of(cluster: &ClusterState, key: &Key) -> CoordinatorScope {
         true => CoordinatorScope::Cluster,
         false => cluster.properties(key).map_or(CoordinatorScope::Any, |properties| properties.coordinator),
     }
+}
+
+/// Returns `true` if this node may start the routed puts of `key` that enter at the node `origin`.
+pub(crate) fn is_coordinator(local: &ShardContext<'_>, origin: NodeId, hash: KeyHash, key: &Key) -> bool {
+    let partition = local.cluster.map.layout().partition_of(hash);
+    Ranking::of_key(local, origin.0, partition, key).choose(&[]) == Choice::Local
 }
 
 /// Returns `true` if this node may start operations on a partition's strict keys, and is not stopping.
@@ -247,16 +272,28 @@ impl Coordinator {
         all.filter(is_foreign).map(|(put_id, _)| put_id).collect()
     }
 
-    /// Returns `true` if the puts have ended that this shard started under earlier routes and no longer coordinates.
+    /// Returns `true` if this shard has granted a lock on a key that now has another coordinator.
+    fn has_foreign_locks(&self, local: &ShardContext<'_>) -> bool {
+        let is_foreign = |(key, holder): (&Key, NodeId)| {
+            coordinator_of(local, holder.0, key).is_some_and(|owner| owner != local.cx.local_id())
+        };
+        self.gates.locked_keys().any(is_foreign) && !planted!(HandoverIgnoresLocks)
+    }
+
+    /// Returns `true` if the puts and locks have ended that this shard started under earlier routes and no longer coordinates.
     ///
     /// Later puts do not count even if their keys have another coordinator. That owner has rejected them, and may
-    /// keep doing so.
+    /// keep doing so. Only the holders of those locks can add further puts.
     pub fn is_drained(&mut self, local: &ShardContext<'_>, have_routes_changed: bool) -> bool {
         if have_routes_changed {
+            self.routes_are_new_until = local.cx.now.monotonic + NEW_ROUTES_US;
+        }
+        if have_routes_changed || self.is_draining_locks {
+            self.is_draining_locks = self.has_foreign_locks(local);
             self.draining = self.foreign_puts(local);
         } else if !self.draining.is_empty() {
             self.draining = &self.draining & &self.foreign_puts(local);
         }
-        self.draining.is_empty() || planted!(ReleaseBeforeDrain)
+        self.draining.is_empty() && !self.is_draining_locks || planted!(ReleaseBeforeDrain)
     }
 }

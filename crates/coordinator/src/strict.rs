@@ -12,7 +12,7 @@ mod decide;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use gramme_api::{ClientGet, GetResult, HashedKey, Response};
+use gramme_api::{ClientGet, GetResult, HashedKey, Response, Validity};
 use gramme_base::{Backoff, debug_panic, planted};
 use gramme_cluster::QuorumSpec;
 use gramme_gossip::MemberState;
@@ -25,7 +25,7 @@ use gramme_ring::{NodeId, PartitionId, change::Assignment};
 use gramme_shard::{ShardContext, request_header, to_replica_error};
 use gramme_step::{ClientRequestId, LoadFailed, MissedWrite, RequestId, StepContext, Timer};
 use gramme_wire::PeerMessage;
-use gramme_wire::peer::{Put, PutOutput, StrictReply, StrictRequest};
+use gramme_wire::peer::{LockedStep, Put, PutOrder, PutOutput, StrictReply, StrictRequest};
 
 use self::decide::{Decision, decide};
 use crate::dedup::{PutId, PutRequester};
@@ -225,12 +225,7 @@ pub(crate) fn is_strict_read(put: &Put) -> bool {
 
 /// Returns the put that reads a strict key.
 fn read_as_put(key: Key, options: PutOptions) -> Put {
-    Put {
-        key,
-        mutation: Mutation::new(WriteOp::Commands(Vec::new())),
-        options,
-        read_options: GetOptions::default(),
-    }
+    Put::new(key, Mutation::new(WriteOp::Commands(Vec::new())), options, GetOptions::default())
 }
 
 /// Checks that this node is an owner that has received the partition, and has not lost data (rules 3 and 12).
@@ -490,7 +485,8 @@ impl Coordinator {
             PutOptions { timeout_ms: get.options.timeout_ms, return_body: true, ..PutOptions::default() };
         let put_id =
             PutId { origin: local.cx.local_id().0, boot: local.cx.boot, request: local.cx.next_id() };
-        let put = read_as_put(get.key.clone(), options);
+        let order = get.ticket.map_or(PutOrder::Queued, |ticket| PutOrder::Locked(ticket, LockedStep::Write));
+        let put = Put { order, ..read_as_put(get.key.clone(), options) };
         local.cx.stats.gets_coordinated += 1;
         if self.register_put(local.cx, put_id, &put, PutRequester::StrictReader(request_id, get.key)) {
             self.route_put(local, put_id, local.cluster.map.hash_key(put.key.clone()), put);
@@ -505,7 +501,7 @@ impl Coordinator {
         hashed_key: HashedKey,
         put: Put,
     ) {
-        if let Some(put_id) = put_id.filter(|_| self.is_overloaded(local.cx)) {
+        if let Some(put_id) = put_id.filter(|_| self.is_overloaded_for(local.cx, &put.order)) {
             local.cx.stats.requests_overloaded += 1;
             return self.complete(local.cx, put_id, Err(PutError::Overloaded));
         }
@@ -807,7 +803,12 @@ fn own_ballot(local: &mut ShardContext<'_>, partition: PartitionId) -> Ballot {
 pub(crate) fn get_response(cx: &mut StepContext, key: &Key, outcome: Answer) -> Response {
     let found = outcome.map_err(read_error).and_then(|result| {
         let object = result.object.and_then(|object| object.decode().ok()).ok_or(GetError::Other)?;
-        Ok(GetResult { context: cx.config.signing_keys.sign(key, object.context()), object, owners: 1 })
+        Ok(GetResult {
+            context: cx.config.signing_keys.sign(key, object.context()),
+            object,
+            owners: 1,
+            validity: Validity::Instant,
+        })
     });
     cx.stats.gets_failed += u64::from(found.is_err());
     Response::Get(found)

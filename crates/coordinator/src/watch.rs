@@ -386,7 +386,7 @@ impl Coordinator {
                 Some(key_range) => {
                     self.start_range(local, id, RangeQuery { prefix: key, key_range, options });
                 }
-                None => self.start_client_get(local, id, ClientGet::new(key, options)),
+                None => self.start_unordered_get(local, id, ClientGet::new(key, options)),
             }
         }
     }

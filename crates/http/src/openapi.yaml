@@ -860,6 +860,7 @@ components:
             read_only: { type: boolean }
             coordinator: { type: string, enum: [cluster, zone, any] }
             read_all: { type: boolean }
+            ordering: { type: string, enum: [serial, relaxed] }
             strict_keys: { type: string, description: "The glob patterns of a Redis database's linearizable keys, separated by spaces" }
     Status:
       type: object

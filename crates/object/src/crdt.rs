@@ -1,6 +1,7 @@
 //! The replicated data types (`docs/crdts.md`). [`state`] defines their merge, and [`apply`] their write path.
 
 pub(crate) mod apply;
+pub(crate) mod copy_view;
 pub(crate) mod element;
 pub(crate) mod excerpt;
 pub(crate) mod executor;

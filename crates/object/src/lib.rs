@@ -9,6 +9,7 @@ mod command;
 mod crdt;
 mod expiry;
 mod float;
+mod flow;
 #[cfg(any(test, fuzzing))]
 #[doc(hidden)]
 pub mod fuzz;
@@ -38,10 +39,12 @@ pub use codec::{DecodeError, FORMAT_VERSION};
 pub use collection::{Collection, Page, Value, ValueView};
 pub use command::{Command, CommandError, Replies, Reply, parse_integer};
 pub use crdt::apply::{CommandContext, CommandOutcome, CrdtOutcome, CrdtVersion, CrdtWrite, Freshness};
+pub use crdt::copy_view::CopyView;
 pub use crdt::excerpt::{Excerpt, Projection, Selector};
 pub use crdt::patch::PatchPolicy;
 pub use expiry::Expiry;
 pub use float::Float;
+pub use flow::Flow;
 pub use hyperloglog::HyperLogLog;
 pub use key::{DEFAULT_TYPE, GROUPED_TYPE, Key, KeyError, REDIS_TYPE, STRICT_TYPE};
 pub use message::{MessageObject, ReplyObject, UnpreparedObject};

@@ -237,6 +237,16 @@ impl TimeBounds {
     pub const fn exact(millis: u64) -> Self {
         Self { earliest: millis, now: millis, latest: millis }
     }
+
+    /// Returns the bounds on the time `millis` milliseconds ago.
+    #[must_use]
+    pub const fn earlier_by(self, millis: u64) -> Self {
+        Self {
+            earliest: self.earliest.saturating_sub(millis),
+            now: self.now.saturating_sub(millis),
+            latest: self.latest.saturating_sub(millis),
+        }
+    }
 }
 
 /// The dot, timestamp and random number that the coordinator of a write assigns to the new version.

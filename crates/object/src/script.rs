@@ -14,6 +14,9 @@ pub struct Script {
     /// Whether the replies are encoded in RESP3 instead of RESP2.
     pub is_resp3: bool,
     pub client: ScriptClient,
+    /// Whether the client's node can run the script again with locks. A Lua script that reaches a second key that it has
+    /// declared then has no reply, instead of an error.
+    pub can_lock: bool,
 }
 
 /// The origin of a script. It grants no permissions.
@@ -61,7 +64,7 @@ impl Codec for RequiredVersion {
 }
 
 gramme_base::structs! {
-    Script { program: Program, is_resp3: bool, client: ScriptClient; }
+    Script { program: Program, is_resp3: bool, client: ScriptClient; can_lock: bool => SECOND }
     ScriptClient { user: u64, connection: u64, supported_version: ClusterVersion, planned_at_us: u64 }
 }
 gramme_base::enums! { Program { Lua { source, keys, arguments } = 0, Transaction { commands, version } = 1 } }

@@ -20,6 +20,7 @@ fn run(object: &mut Object, rank: Rank, now_ms: u64, command: Command) -> (Reply
             (replies, true)
         }
         CrdtOutcome::Unchanged(replies) => (replies, false),
+        CrdtOutcome::Open(..) => panic!("the write is not private"),
         CrdtOutcome::WantsCompleteRead { .. } => panic!("a strict key has one writer"),
     };
     (replies.remove(0).expect("valid command"), is_changed)

@@ -214,13 +214,16 @@ pub enum Interruption {
     /// A change of the database's `strict_keys` is making the name strict or plain.
     #[error("a change of `strict_keys` is making this name strict or plain")]
     PatternChange,
+    /// A transaction has lost its lock on the key.
+    #[error("a node failed or was overloaded while the command held a lock on the key")]
+    Lock,
     /// The node reported a reason that this version does not recognize.
     #[error("the operation was interrupted")]
     Other,
 }
 
 gramme_base::enums! {
-    Interruption { Conflict = 0, Scripts = 1, OtherWrite = 2, Proposer(failure) = 3, PatternChange = 4, Other = 255 } | Other
+    Interruption { Conflict = 0, Scripts = 1, OtherWrite = 2, Proposer(failure) = 3, PatternChange = 4, Lock = 5, Other = 255 } | Other
 }
 
 /// The retry category of an error: whether another node may succeed, and whether retrying is safe.

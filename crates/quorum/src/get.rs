@@ -738,6 +738,12 @@ impl GetFsm {
         objects.all(|object| object.dots().eq(first.dots()))
     }
 
+    /// Returns `true` if all replies so far have exactly the versions `dots`.
+    #[must_use]
+    pub fn replies_have(&self, dots: &[Dot]) -> bool {
+        self.objects().all(|object| object.dots().eq(dots.iter().copied()))
+    }
+
     /// Returns the queries that ask owners whether the versions they lack were superseded, and marks them as
     /// pending. Each owner is queried once per version that it lacks.
     fn dot_queries(&mut self) -> Vec<DotQuery> {

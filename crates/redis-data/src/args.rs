@@ -71,16 +71,6 @@ impl<S: Caller + ?Sized> Args<'_, S> {
         (0..count).map(|_| self.key()).collect()
     }
 
-    /// Returns the key of a command that may change all of `keys`, or an error if they differ.
-    pub(crate) fn only_key(&self, mut keys: Vec<Key>) -> Outcome<Key> {
-        keys.dedup();
-        keys.pop().filter(|_| keys.is_empty()).ok_or_else(|| {
-            let reason = "different keys have different coordinators, so this command accepts only one key; nothing \
-                          was changed";
-            unsupported(&*self.session, &format!("{}|second-key", self.name), reason)
-        })
-    }
-
     /// Parses the next argument as a glob pattern.
     pub fn pattern(&mut self) -> Outcome<Pattern> {
         Pattern::new(self.bytes()?).map_err(error)

@@ -223,7 +223,7 @@ pub(crate) fn hsetex(args: &mut Args<'_>) -> Outcome<Derived> {
                 return Ok(Reply::Integer(0).into());
             }
         }
-        Ok(Effect { commands: vec![Command::SetFields(fields.clone().into())], reply: Reply::Integer(1) })
+        Ok(Effect::new(vec![Command::SetFields(fields.clone().into())], Reply::Integer(1)))
     }))
 }
 
@@ -237,14 +237,8 @@ pub(crate) fn hgetdel(args: &mut Args<'_>) -> Outcome<Derived> {
         let values =
             names.iter().map(|name| Lookup::FieldValue.reply(hash.filter(|_| removed.insert(name)), name));
         let reply = Reply::Array(values.collect::<Outcome<_>>()?);
-        Ok(Effect { commands: vec![Command::RemoveFields(names.clone().into())], reply })
+        Ok(Effect::new(vec![Command::RemoveFields(names.clone().into())], reply))
     }))
-}
-
-/// Plans `SMOVE` within one set, which changes nothing.
-pub(crate) fn smove(args: &mut Args<'_>) -> Outcome<Plan> {
-    let keys = args.keys(2)?;
-    Ok(Plan::read(args.only_key(keys)?, Lookup::HasMember.query(args.bytes()?)))
 }
 
 pub(crate) fn sscan(args: &mut Args<'_>) -> Outcome<Plan> {

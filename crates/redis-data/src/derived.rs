@@ -1,8 +1,8 @@
-//! Commands that compute a result from the values of one or more keys, and may store it in one key.
+//! Commands that compute a result from the values of one or more keys, and may store it.
 //!
 //! Such a command is described once, and runs in the way that its keys allow. On a single key, it is an ordinary read,
-//! or runs atomically at the key's coordinator. Otherwise, the client's node reads each source and then writes the
-//! destination. That would lose concurrent writes to a destination that is also a source, so such a command is rejected.
+//! or runs atomically at the key's coordinator. Otherwise, the client's node locks the keys, reads each source, and then writes
+//! the destinations.
 
 use std::collections::BTreeSet;
 
@@ -25,39 +25,63 @@ type Compute = dyn Fn(Sources<'_>) -> Outcome<Effect> + Send + Sync;
 
 /// A command whose [`Effect`] is derived from the values of its sources.
 pub struct Derived {
-    pub sources: Vec<Key>,
-    /// The key that the command may write.
-    pub destination: Option<Key>,
-    /// The part of each source that the command needs, or `None` for the whole value.
-    pub projection: Option<Projection>,
+    pub sources: Vec<Source>,
+    /// The keys that the command may write. A key that gains data precedes the one that loses it.
+    pub destinations: Vec<Key>,
+    /// The name under which the command is rejected if its keys cannot be locked, or `None` if it then runs without locks.
+    pub required_by: Option<String>,
     compute: Box<Compute>,
 }
 
-/// The writes to the destination of a [`Derived`] command, and its reply if they succeed.
+/// A key that a [`Derived`] command reads.
+pub struct Source {
+    pub key: Key,
+    /// The part of the value that the command needs, or `None` for all of it.
+    pub projection: Option<Projection>,
+}
+
+impl Source {
+    pub(crate) const fn whole(key: Key) -> Self {
+        Self { key, projection: None }
+    }
+
+    /// Returns a source of which the command needs no field or member.
+    pub(crate) fn summary(key: Key) -> Self {
+        Self { key, projection: Some(Projection::default()) }
+    }
+}
+
+/// The writes of a [`Derived`] command, and its reply if they succeed.
 pub struct Effect {
-    pub commands: Vec<Command>,
+    /// The commands for each destination. The last destinations may be omitted.
+    pub writes: Vec<Vec<Command>>,
     pub reply: Reply,
 }
 
 impl Effect {
+    /// Creates the effect of a command with one destination.
+    pub(crate) fn new(commands: Vec<Command>, reply: Reply) -> Self {
+        Self { writes: vec![commands], reply }
+    }
+
     /// Replaces the destination with `value`, or deletes it if `length` is 0. Replies with `length`.
     pub(crate) fn store(length: usize, value: Value) -> Self {
         let commands = match length {
             0 => vec![Command::Delete],
             _ => Command::replace(value, Expiry::BucketDefault),
         };
-        Self { commands, reply: length.into() }
+        Self::new(commands, length.into())
     }
 }
 
 impl From<Reply> for Effect {
     fn from(reply: Reply) -> Self {
-        Self { commands: Vec::new(), reply }
+        Self { writes: Vec::new(), reply }
     }
 }
 
 impl Derived {
-    /// Creates a command, or returns an error if it cannot run on these keys.
+    /// Creates a command that reads whole values, or returns an error if it cannot run on these keys.
     pub(crate) fn new(
         args: &Args<'_>,
         destination: Option<Key>,
@@ -69,12 +93,33 @@ impl Derived {
             let text = format!("a command can repeat its keys at most {MAX_REPEATED_SOURCES} times");
             return Err(too_large(&*args.session, text));
         }
-        if distinct.len() > 1 && destination.as_ref().is_some_and(|key| distinct.contains(key)) {
-            let reason = "a key cannot be combined atomically with other keys; nothing was changed. Store the result \
-                          under another name";
-            return Err(unsupported(&*args.session, &format!("{}|destination-is-source", args.name), reason));
+        let is_update = distinct.len() > 1 && destination.as_ref().is_some_and(|key| distinct.contains(key));
+        let derived = Self::with_sources(
+            Vec::from_iter(destination),
+            sources.into_iter().map(Source::whole).collect(),
+            compute,
+        );
+        if is_update { derived.require_locks(args, "destination-is-source") } else { Ok(derived) }
+    }
+
+    pub(crate) fn with_sources(
+        destinations: Vec<Key>,
+        sources: Vec<Source>,
+        compute: impl Fn(Sources<'_>) -> Outcome<Effect> + Send + Sync + 'static,
+    ) -> Self {
+        Self { sources, destinations, required_by: None, compute: Box::new(compute) }
+    }
+
+    /// Marks a command that would lose concurrent writes without locks. `form` names the reason.
+    ///
+    /// Returns an error if it has a strict key, whose guarantee must not depend on a lock.
+    pub(crate) fn require_locks(self, args: &Args<'_>, form: &str) -> Outcome<Self> {
+        let name = format!("{}|{form}", args.name);
+        if self.keys().any(Key::is_strict) {
+            let reason = "a strict key cannot be combined atomically with other keys; nothing was changed";
+            return Err(unsupported(&*args.session, &name, reason));
         }
-        Ok(Self { sources, destination, projection: None, compute: Box::new(compute) })
+        Ok(Self { required_by: Some(name), ..self })
     }
 
     /// Creates a command that reads and writes one key.
@@ -82,17 +127,12 @@ impl Derived {
         key: Key,
         compute: impl Fn(Option<&Entry>) -> Outcome<Effect> + Send + Sync + 'static,
     ) -> Self {
-        Self {
-            sources: vec![key.clone()],
-            destination: Some(key),
-            projection: None,
-            compute: Box::new(move |entries: Sources<'_>| compute(entries[0])),
-        }
+        Self::with_sources(vec![key.clone()], vec![Source::whole(key)], move |entries| compute(entries[0]))
     }
 
-    /// Returns the sources and the destination.
+    /// Returns the sources and the destinations.
     pub fn keys(&self) -> impl Iterator<Item = &Key> {
-        self.sources.iter().chain(&self.destination)
+        self.sources.iter().map(|source| &source.key).chain(&self.destinations)
     }
 
     /// Returns the command's key if it touches no other.
@@ -100,7 +140,12 @@ impl Derived {
         self.keys().next().filter(|first| self.keys().all(|key| key == *first))
     }
 
-    /// Computes the effect from the whole value of each source, or its excerpt for [`Self::projection`].
+    /// Returns the key that the command may write, if there is exactly one.
+    pub fn only_destination(&self) -> Option<&Key> {
+        if let [key] = &self.destinations[..] { Some(key) } else { None }
+    }
+
+    /// Computes the effect from the whole value of each source, or its excerpt for [`Source::projection`].
     pub fn run(&self, entries: &[Option<&Entry>]) -> Outcome<Effect> {
         debug_assert_eq!(entries.len(), self.sources.len());
         (self.compute)(entries)
@@ -114,7 +159,7 @@ impl Derived {
 
     /// Converts a command that reads one key, and writes none, to a query.
     pub fn into_query(self) -> Query {
-        debug_assert!(self.destination.is_none());
+        debug_assert!(self.destinations.is_empty());
         Query::whole(move |entry| self.run_on_one(entry).map(|effect| effect.reply))
     }
 }
@@ -148,7 +193,7 @@ mod tests {
         for (operator, byte) in [("or", 7), ("and", 0)] {
             let derived = plan("bitop", &format!("{operator} out {}", names.join(" ")));
             let effect = derived.run(&entries).expect("the sources are strings");
-            assert_eq!(effect.commands, [Command::set(string(byte), Expiry::BucketDefault)]);
+            assert_eq!(effect.writes, [[Command::set(string(byte), Expiry::BucketDefault)]]);
         }
     }
 }

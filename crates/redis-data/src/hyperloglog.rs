@@ -29,9 +29,6 @@ pub(crate) fn pfmerge(args: &mut Args<'_>) -> Outcome<Derived> {
     // The write adds to the destination, so it need not be read.
     sources.retain(|source| *source != destination);
     Derived::new(args, Some(destination), sources, |entries| {
-        Ok(Effect {
-            commands: vec![Command::MergeHyperLogLog(unite(entries)?.encode().into())],
-            reply: Reply::OK,
-        })
+        Ok(Effect::new(vec![Command::MergeHyperLogLog(unite(entries)?.encode().into())], Reply::OK))
     })
 }

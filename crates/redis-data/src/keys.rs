@@ -4,7 +4,7 @@ use gramme_object::{Command, Expiry, parse_integer};
 use gramme_resp::Reply;
 
 use crate::args::Args;
-use crate::derived::{Derived, Effect};
+use crate::derived::{Derived, Effect, Source};
 use crate::error::{Outcome, error, not_an_integer, syntax};
 use crate::plan::{Action, Fold, Plan, passthrough};
 use crate::query::Query;
@@ -59,12 +59,6 @@ pub(crate) fn exists(args: &mut Args<'_>) -> Outcome<Plan> {
     args.each_key(Fold::Sum, |_| Ok(Action::Read(Query::summary(|found| Ok(found.is_some().into())))))
 }
 
-pub(crate) fn renamenx(args: &mut Args<'_>) -> Outcome<Plan> {
-    let keys = args.keys(2)?;
-    let query = Query::summary(|found| found.map(|_| Reply::Integer(0)).ok_or_else(|| error("no such key")));
-    Ok(Plan::read(args.only_key(keys)?, query))
-}
-
 pub(crate) fn copy(args: &mut Args<'_>) -> Outcome<Derived> {
     let source = args.key()?;
     let destination = args.key()?;
@@ -81,16 +75,14 @@ pub(crate) fn copy(args: &mut Args<'_>) -> Outcome<Derived> {
     if source == destination {
         return Err(error("source and destination objects are the same"));
     }
-    if !may_replace {
-        let reason = "the copy cannot depend atomically on the absence of the destination; add REPLACE";
-        return Err(unsupported(&*args.session, "copy|without-replace", reason));
-    }
-    Derived::new(args, Some(destination), vec![source], |entries| {
-        let commands = entries[0].map(|entry| {
-            Command::replace(entry.value.to_value(), entry.expires.map_or(Expiry::BucketDefault, Expiry::At))
-        });
-        Ok(Effect { reply: commands.is_some().into(), commands: commands.unwrap_or_default() })
-    })
+    let mut sources = vec![Source::whole(source)];
+    sources.extend((!may_replace).then(|| Source::summary(destination.clone())));
+    let derived = Derived::with_sources(vec![destination], sources, |entries| {
+        let ([Some(entry)] | [Some(entry), None]) = entries else { return Ok(Reply::Integer(0).into()) };
+        let expiry = entry.expires.map_or(Expiry::BucketDefault, Expiry::At);
+        Ok(Effect::new(Command::replace(entry.value.to_value(), expiry), Reply::Integer(1)))
+    });
+    if may_replace { Ok(derived) } else { derived.require_locks(args, "without-replace") }
 }
 
 pub(crate) fn expire(args: &mut Args<'_>, unit: ExpiryUnit) -> Outcome<Plan> {

@@ -219,16 +219,21 @@ impl Fold {
             (None, Self::Sum) => Reply::Integer(replies.iter().map(number).sum()),
             (None, Self::Array) => Reply::Array(replies.into_iter().map(element).collect()),
             (None, Self::Sets(operation)) => operation.apply(replies),
-            (None, Self::Popped(name)) => match replies.swap_remove(0) {
-                Reply::Pairs(members) if members.is_empty() => Reply::NullArray,
-                Reply::Pairs(members) => {
-                    // The pairs are nested in RESP2 too.
-                    let pairs = members.into_iter().map(|(member, score)| Reply::Array(vec![member, score]));
-                    Reply::Array(vec![Reply::BulkString(name), Reply::Array(pairs.collect())])
-                }
-                other => other,
-            },
+            (None, Self::Popped(name)) => popped_reply(name, replies.swap_remove(0)),
         }
+    }
+}
+
+/// Returns the reply of `ZMPOP`, which has popped `members` from the sorted set `name`.
+pub(crate) fn popped_reply(name: Bytes, members: Reply) -> Reply {
+    match members {
+        Reply::Pairs(members) if members.is_empty() => Reply::NullArray,
+        Reply::Pairs(members) => {
+            // The pairs are nested in RESP2 too.
+            let pairs = members.into_iter().map(|(member, score)| Reply::Array(vec![member, score]));
+            Reply::Array(vec![Reply::BulkString(name), Reply::Array(pairs.collect())])
+        }
+        other => other,
     }
 }
 

@@ -36,12 +36,14 @@ pub fn transaction_commands(command: &Command) -> Option<&[Vec<Bytes>]> {
     }
 }
 
-/// Converts the result of a script to its reply, which the script has already encoded.
+/// Converts the result of a script to its reply, which the script has already encoded. Returns [`Reply::NullArray`] for a script
+/// that must run again [with locks](Script::can_lock).
 pub fn render(reply: Result<gramme_object::Reply, CommandError>) -> Reply {
     match reply {
         Ok(gramme_object::Reply::Strings(mut replies)) if replies.len() == 1 => {
             Reply::Encoded(replies.swap_remove(0))
         }
+        Ok(gramme_object::Reply::Strings(replies)) if replies.is_empty() => Reply::NullArray,
         Ok(_) => error("the script's coordinator sent a malformed reply"),
         Err(failed) => from_command_error(failed),
     }

@@ -13,9 +13,8 @@ use crate::args::Args;
 use crate::collections::{bulks, parse_sample, pop_count, scan_reply};
 use crate::derived::{Derived, Effect};
 use crate::error::{Outcome, arity, error, not_a_float, not_an_integer, syntax, wrong_type};
-use crate::plan::{Entry, Fold, Plan, Render, passthrough};
+use crate::plan::{Entry, Plan, Render, passthrough};
 use crate::query::{Query, projection_of_selector};
-use crate::set_algebra::key_count;
 
 /// The meaning of the two bounds of a range.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -104,7 +103,7 @@ fn read(key: Key, selector: Selector, render: impl Fn(&SortedSet) -> Reply + Sen
 }
 
 /// Calls `compute` with the sorted set that a read has returned. An absent key is an empty set.
-fn with_set<T>(entry: Option<&Entry>, compute: impl Fn(&SortedSet) -> T) -> Outcome<T> {
+pub(crate) fn with_set<T>(entry: Option<&Entry>, compute: impl Fn(&SortedSet) -> T) -> Outcome<T> {
     match entry.map(|entry| &entry.value) {
         None => Ok(compute(&SortedSet::default())),
         Some(ValueView::SortedSet(set)) => Ok(compute(set)),
@@ -204,7 +203,7 @@ pub(crate) fn zrangestore(args: &mut Args<'_>) -> Outcome<Derived> {
         let members = with_set(entries[0], |set| selection.members(set))?;
         Ok(Effect::store(members.len(), Value::SortedSet(members.into_iter().collect())))
     })?;
-    derived.projection = projection;
+    derived.sources[0].projection = projection;
     Ok(derived)
 }
 
@@ -278,27 +277,6 @@ pub(crate) fn zpop(args: &mut Args<'_>, is_highest: bool) -> Outcome<Plan> {
         _ => return Err(syntax()),
     };
     Ok(Plan::write(key, Command::PopScores { count, is_highest }, render))
-}
-
-pub(crate) fn zmpop(args: &mut Args<'_>) -> Outcome<Plan> {
-    let count = key_count(args)?;
-    let keys = args.keys(count)?;
-    let is_highest = match &*args.word().ok_or_else(syntax)?.lower {
-        "min" => false,
-        "max" => true,
-        _ => return Err(syntax()),
-    };
-    let count = match args.word() {
-        None => 1,
-        Some(word) if word.lower == "count" && args.arguments.len() == 1 => {
-            let count = pop_count(args).ok().filter(|count| *count > 0);
-            count.ok_or_else(|| error("count should be greater than 0"))?
-        }
-        Some(_) => return Err(syntax()),
-    };
-    let key = args.only_key(keys)?;
-    let fold = Fold::Popped(Bytes::copy_from_slice(key.key()));
-    Ok(Plan { fold, ..Plan::write(key, Command::PopScores { count, is_highest }, passthrough) })
 }
 
 pub(crate) fn zscan(args: &mut Args<'_>) -> Outcome<Plan> {

@@ -1,7 +1,7 @@
 //! Redis string and counter commands.
 
 use bytes::Bytes;
-use gramme_object::{Command, Content, Expiry, Key};
+use gramme_object::{Command, Content, Expiry};
 use gramme_resp::Reply;
 
 use crate::args::Args;
@@ -10,7 +10,6 @@ use crate::error::{Outcome, error, syntax};
 use crate::keys::{ExpiryUnit, expiry, parse_expiry};
 use crate::plan::{Action, Entry, Fold, Plan, as_ok, passthrough};
 use crate::query::{Query, Summary};
-use crate::set_algebra::key_count;
 use crate::unsupported::unsupported;
 
 /// Returns a key's string, `None` if the key is absent, or an error if it has another type.
@@ -65,7 +64,7 @@ pub(crate) fn set(args: &mut Args<'_>) -> Outcome<Plan> {
 }
 
 /// Parses the options of `SET` or `MSETEX`.
-fn set_command(args: &mut Args<'_>, content: Content) -> Outcome<Command> {
+pub(crate) fn set_command(args: &mut Args<'_>, content: Content) -> Outcome<Command> {
     let mut if_exists = None;
     let mut expected = None;
     let mut return_previous = false;
@@ -124,30 +123,6 @@ pub(crate) fn mset(args: &mut Args<'_>) -> Outcome<Plan> {
     })
 }
 
-/// Parses `count` pairs of a key and a value, whose keys must be the same. Returns the last pair.
-fn last_pair(args: &mut Args<'_>, count: usize) -> Outcome<(Key, Content)> {
-    let mut keys = Vec::new();
-    let mut last = Bytes::new();
-    for _ in 0..count {
-        keys.push(args.key()?);
-        last = args.bytes()?;
-    }
-    Ok((args.only_key(keys)?, Content::from_body(&last)))
-}
-
-pub(crate) fn msetnx(args: &mut Args<'_>) -> Outcome<Plan> {
-    args.check_pairs()?;
-    let count = args.arguments.len() / 2;
-    let (key, content) = last_pair(args, count)?;
-    Ok(Plan::write(key, Command::set_if_absent(content, Expiry::BucketDefault), passthrough))
-}
-
-pub(crate) fn msetex(args: &mut Args<'_>) -> Outcome<Plan> {
-    let count = key_count(args)?;
-    let (key, content) = last_pair(args, count)?;
-    Ok(Plan::write(key, set_command(args, content)?, passthrough))
-}
-
 pub(crate) fn delex(args: &mut Args<'_>) -> Outcome<Derived> {
     let key = args.key()?;
     let word = args.word();
@@ -165,7 +140,7 @@ pub(crate) fn delex(args: &mut Args<'_>) -> Outcome<Derived> {
         {
             return Ok(Reply::Integer(0).into());
         }
-        Ok(Effect { commands: vec![Command::Delete], reply: entry.is_some().into() })
+        Ok(Effect::new(vec![Command::Delete], entry.is_some().into()))
     }))
 }
 

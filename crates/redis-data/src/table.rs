@@ -12,6 +12,7 @@ use crate::keys::{self, ExpiryUnit};
 use crate::plan::{Plan, as_ok, passthrough};
 use crate::query::{CollectionType, Lookup, Query, type_reply};
 use crate::set_algebra::{self, SetOperation};
+use crate::several_keys::{self, KeysPlan};
 use crate::sorted::{self, RangeBy};
 use crate::sorted_algebra::{store_sets, zcombine};
 use crate::{bitmaps, hyperloglog, sort, strings};
@@ -55,8 +56,6 @@ pub static KEY_COMMANDS: &[CommandSpec] = &[
     CommandSpec("decrby", 3, Write(ONE), |args| strings::incr(args, -1)),
     CommandSpec("mget", -2, Read(ALL), strings::mget),
     CommandSpec("mset", -3, Write([1, -1, 2]), strings::mset),
-    CommandSpec("msetnx", -3, Write([1, -1, 2]), strings::msetnx),
-    CommandSpec("msetex", -4, Write([2, 2, 1]), strings::msetex),
     CommandSpec("setnx", 3, Write(ONE), |args| strings::set_with(args, Some(false), false)),
     CommandSpec("getset", 3, Write(ONE), |args| strings::set_with(args, None, true)),
     CommandSpec("getdel", 2, Write(ONE), strings::getdel),
@@ -83,7 +82,6 @@ pub static KEY_COMMANDS: &[CommandSpec] = &[
     CommandSpec("pttl", 2, Read(ONE), |args| keys::ttl(args, ExpiryUnit::PX)),
     CommandSpec("expiretime", 2, Read(ONE), |args| keys::ttl(args, ExpiryUnit::EXAT)),
     CommandSpec("pexpiretime", 2, Read(ONE), |args| keys::ttl(args, ExpiryUnit::PXAT)),
-    CommandSpec("renamenx", 3, Write([1, 2, 1]), keys::renamenx),
 ];
 
 /// The commands for hashes, sets, sorted sets, bitmaps and HyperLogLogs.
@@ -120,7 +118,6 @@ pub static COLLECTION_COMMANDS: &[CommandSpec] = &[
     CommandSpec("sunion", -2, Read(ALL), |args| set_algebra::combine(args, SetOperation::Union)),
     CommandSpec("sdiff", -2, Read(ALL), |args| set_algebra::combine(args, SetOperation::Difference)),
     CommandSpec("sintercard", -3, Read([2, 2, 1]), set_algebra::sintercard),
-    CommandSpec("smove", 4, Write([1, 2, 1]), collections::smove),
 
     CommandSpec("zadd", -4, Write(ONE), |args| sorted::zadd(args, false)),
     CommandSpec("zincrby", 4, Write(ONE), |args| sorted::zadd(args, true)),
@@ -145,7 +142,6 @@ pub static COLLECTION_COMMANDS: &[CommandSpec] = &[
     CommandSpec("zrevrangebylex", -4, Read(ONE), |args| sorted::zrange(args, Some((RangeBy::Name, true)))),
     CommandSpec("zscan", -3, Read(ONE), sorted::zscan),
     CommandSpec("zrandmember", -2, Read(ONE), sorted::zrandmember),
-    CommandSpec("zmpop", -4, Write([2, 2, 1]), sorted::zmpop),
     CommandSpec("sort", -2, Read(ONE), sort::sort),
     CommandSpec("sort_ro", -2, Read(ONE), sort::sort),
 
@@ -156,6 +152,17 @@ pub static COLLECTION_COMMANDS: &[CommandSpec] = &[
     CommandSpec("bitfield", -2, Write(ONE), bitmaps::bitfield),
     CommandSpec("bitfield_ro", -2, Read(ONE), bitmaps::bitfield),
     CommandSpec("pfadd", -2, Write(ONE), |args| with_names(args, Command::AddToHyperLogLog)),
+];
+
+/// The commands that move data between keys, or write several keys under one condition.
+#[rustfmt::skip]
+pub static SEVERAL_KEYS_COMMANDS: &[CommandSpec<KeysPlan>] = &[
+    CommandSpec("rename", 3, Write([1, 2, 1]), several_keys::rename),
+    CommandSpec("msetnx", -3, Write([1, -1, 2]), several_keys::msetnx),
+    CommandSpec("msetex", -4, Write([2, 2, 1]), several_keys::msetex),
+    CommandSpec("renamenx", 3, Write([1, 2, 1]), several_keys::renamenx),
+    CommandSpec("smove", 4, Write([1, 2, 1]), several_keys::smove),
+    CommandSpec("zmpop", -4, Write([2, 2, 1]), several_keys::zmpop),
 ];
 
 /// The commands that compute a result from whole values.

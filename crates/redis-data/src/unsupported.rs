@@ -32,10 +32,7 @@ const UNSUPPORTED_COMMANDS: &[(&str, &str)] = &[
     ),
     ("a command cannot wait for a member; use ZPOPMIN or ZPOPMAX", "bzmpop bzpopmax bzpopmin"),
     ("nodes do not store function libraries; use EVAL or SCRIPT LOAD", "fcall fcall_ro function"),
-    (
-        "different keys have different coordinators, so a command cannot change several keys atomically",
-        "move swapdb",
-    ),
+    ("a command can access only one database", "move swapdb"),
     (
         "only a whole key can expire",
         "hexpire hexpireat hexpiretime hpersist hpexpire hpexpireat hpexpiretime hpttl httl",

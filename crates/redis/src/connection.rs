@@ -20,7 +20,7 @@ use std::time::{Duration, Instant};
 
 use bytes::{Buf, Bytes, BytesMut};
 use futures_util::FutureExt;
-use gramme_api::Role;
+use gramme_api::{LockPurpose, Role};
 use gramme_connections::registry::{CONNECTION_BYTES, ConnectionPermit, Credential};
 use gramme_connections::reservation::Reservation;
 use gramme_connections::sockets::{Stream, WRITE_TIMEOUT};
@@ -482,7 +482,14 @@ impl Connection {
         let mut reads = 0;
         let request_bytes = self.memory.bytes();
         let mut has_several_readers = false;
-        for unit in units.iter_mut().filter(|unit| !unit.runs_alone()) {
+        let count = units.len() - usize::from(units.last().is_some_and(Unit::runs_alone));
+        let units = &mut units[..count];
+        let purpose = if units.iter().any(Unit::writes_several_keys) {
+            LockPurpose::Block
+        } else {
+            LockPurpose::Ordering
+        };
+        for unit in &mut *units {
             let own_reads = unit.reads();
             has_several_readers |= reads > 0 && own_reads > 0;
             reads += own_reads;
@@ -495,9 +502,20 @@ impl Connection {
         if has_several_readers {
             executor.max_read_bytes = PAUSE_REPLY_BYTES;
         }
-        let is_complete = executor.run_groups(groups, true).await;
+        let is_complete = executor.run_in_order(groups, purpose, true).await;
         if let Some(average) = (self.memory.bytes() - request_bytes).checked_div(reads) {
             self.bytes_per_read = if is_complete { average } else { BATCH_REPLY_BYTES };
+        }
+        if !is_complete && let Some(first) = units.iter().position(Unit::is_pending) {
+            // A read must not see an earlier state than one before it. It can run again unless a write follows.
+            let first = units.iter().rposition(Unit::may_write).map_or(first, |last| first.max(last + 1));
+            for unit in &mut units[first..] {
+                unit.drop_replies();
+            }
+            if first == 0 {
+                // Shrinking cannot fail.
+                let _ = self.memory.try_resize(request_bytes);
+            }
         }
         is_complete
     }
@@ -516,7 +534,15 @@ impl Connection {
         match work {
             Work::Command(plan) => finished.push((self.finish_command(spec, plan).await, version)),
             Work::Transaction(transaction) => {
-                let calls = transaction.into_calls();
+                let (state, calls) = match transaction.into_calls() {
+                    Ok(ran) => ran,
+                    Err(reply) => {
+                        return finished.push((self.finish_command(spec, reply.into()).await, version));
+                    }
+                };
+                if let Some(state) = state {
+                    self.session.state = state;
+                }
                 let header = Reply::ArrayHeader(calls.len());
                 self.trace.replied(&self.session, spec, &header);
                 finished.push((header, version));

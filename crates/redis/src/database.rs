@@ -4,12 +4,11 @@ use bytes::Bytes;
 use gramme_api::Role;
 use gramme_config::config::AUDIT_TARGET;
 use gramme_object::{Program, Script};
-use gramme_redis_data::unsupported::unsupported;
-use gramme_resp::{Reply, Version};
+use gramme_resp::Version;
 use gramme_runtime::access::Permission;
 
-use crate::error::{Outcome, error, from_auth_error, syntax};
-use crate::plan::{BarrierCommand, Derived, Fold, Plan, Query};
+use crate::error::{Outcome, from_auth_error, syntax};
+use crate::plan::{BarrierCommand, Derived, Fold, Plan};
 use crate::scripts::script_step;
 use crate::session::{Args, DATABASES, Session};
 
@@ -20,7 +19,7 @@ const RUN_ARGUMENTS: &[u8] = b"return redis.pcall(unpack(ARGV))";
 pub(crate) fn plan_derived(session: &Session, derived: Derived, words: Vec<Bytes>) -> Plan {
     let is_in_script = session.script_time_ms.is_some();
     match derived.only_key().cloned() {
-        Some(key) if derived.destination.is_none() => Plan::read(key, derived.into_query()),
+        Some(key) if derived.destinations.is_empty() => Plan::read(key, derived.into_query()),
         Some(key) if !is_in_script => {
             let source = Bytes::from_static(RUN_ARGUMENTS);
             let keys = vec![Bytes::copy_from_slice(key.key())];
@@ -28,28 +27,12 @@ pub(crate) fn plan_derived(session: &Session, derived: Derived, words: Vec<Bytes
                 program: Program::Lua { source, keys, arguments: words },
                 is_resp3: session.state.version == Version::Resp3,
                 client: session.script_client(),
+                can_lock: false,
             };
             Plan::Steps(vec![script_step(key, script, None)], Fold::First)
         }
         Some(_) | None => BarrierCommand::Derive(derived.into()).into(),
     }
-}
-
-pub(crate) fn rename(args: &mut Args<'_>) -> Outcome<Plan> {
-    let old = args.key()?;
-    let new = args.key()?;
-    Ok(match old == new {
-        true => Plan::read(
-            old,
-            Query::summary(|found| found.map(|_| Reply::OK).ok_or_else(|| error("no such key"))),
-        ),
-        false if old.is_strict() || new.is_strict() => {
-            let reason = "a value cannot move atomically from or to a strict key; nothing was changed. Claim a string \
-                          with GETDEL, or a name with SET NX";
-            return Err(unsupported(&*args.session, "rename|strict-key", reason));
-        }
-        false => BarrierCommand::Rename(old, new).into(),
-    })
 }
 
 pub(crate) fn scan(args: &mut Args<'_>) -> Outcome<Plan> {

@@ -68,6 +68,20 @@ pub(crate) fn strict_write_withheld() -> Reply {
     )
 }
 
+/// Returns the error of a command or transaction that has stored some of its keys, or may have, and then `failed`.
+pub(crate) fn partly_applied(failed: &RequestError) -> Reply {
+    let cause = match failed {
+        RequestError::Put(error) => error.code(),
+        _ => "shutting-down",
+    };
+    coded(
+        UNAVAILABLE_CODE,
+        format_args!(
+            "a key could not be stored ({cause}), but others may be; data that was to move may be in both keys"
+        ),
+    )
+}
+
 pub(crate) fn abandoned() -> Reply {
     coded(
         UNAVAILABLE_CODE,

@@ -2,7 +2,8 @@
 //!
 //! A put waits for disk I/O, so running commands sequentially would defeat pipelining. Steps on different
 //! keys run concurrently, except for writes to strict keys. Steps on the same key keep their order, and share gets
-//! and puts (see `operation`). A get asks for only those fields or members that its reads need.
+//! and puts (see `operation`). A get asks for only those fields or members that its reads need. Other clients see the steps in
+//! their order nevertheless (see `locks`).
 //!
 //! # Terms
 //!
@@ -16,48 +17,58 @@
 //! | Round | The operations that may run concurrently. They have different keys |
 
 use std::net::IpAddr;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Instant;
 
 use bytes::Bytes;
-use futures_util::future::join_all;
-use gramme_api::{ClientGet, ClientPut};
+use futures_util::future::{OptionFuture, join, join_all};
+use gramme_admission::Permit;
+use gramme_api::{ClientGet, ClientPut, GetResult, PutResult, Snapshot, Validity};
 use gramme_base::debug_panic;
 use gramme_connections::reservation::MemoryTimeout;
 use gramme_connections::{offload, turns};
-use gramme_object::{Command, Expiry, Key, Projection, VisibleObject, WriteOp};
-use gramme_quorum::{GetError, GetOptions, PutError};
+use gramme_object::{Command, Key, Projection, VisibleObject, WriteOp};
+use gramme_quorum::{GetError, GetOptions, Interruption, PutError};
 use gramme_resp::Reply;
-use gramme_runtime::driver::Handle;
+use gramme_runtime::driver::{ClientId, Handle};
 use gramme_runtime::metrics::Rejection;
 use gramme_runtime::requests::{self, RequestError};
+use gramme_wire::peer::PutOrder;
+use parking_lot::Mutex;
 
 use crate::diagnostics::SlowestRequest;
-use crate::error::{
-    Outcome, error, from_request_error, may_be_stored, reply_out_of_memory, strict_write_withheld,
-};
-use crate::memory::{ReplyMemory, STEP_BYTES};
+use crate::error::{Outcome, from_request_error, may_be_stored, reply_out_of_memory, strict_write_withheld};
+use crate::locks::{KeyAccess, Locks};
+use crate::memory::{MemoryMark, ReplyMemory, STEP_BYTES};
 use crate::operation::{KeyOperation, Reads, StepGroup, combine};
-use crate::plan::{Action, Derived, Effect, Entry, Query, Step, as_ok, member_bytes, type_reply};
+use crate::plan::{Action, Entry, Query, Step, as_ok, member_bytes, type_reply};
 use crate::recent_writes::{MAX_RECENT_WRITES, RecentWrites};
 use crate::scripts::messages::take_messages;
 use crate::scripts::{ScriptRun, is_script};
 use crate::server::Server;
 use crate::session::{KeyTypes, Session};
-use crate::transaction::{Watch, WatchedKey, WatchedVersion};
+use crate::watch::{Watch, WatchedKeys, WatchedVersion};
+
+/// The number of scripts that a program runs together. It takes no permits for them.
+const MAX_LOCKED_SCRIPTS: usize = 4;
 
 /// The executor of one batch of commands from a connection.
 pub(crate) struct Executor<'a> {
+    pub(crate) session: &'a Session,
     pub(crate) server: &'a Arc<Server>,
     pub(crate) handle: &'a Handle,
     pub(crate) connection_id: u64,
     pub(crate) peer: IpAddr,
     pub(crate) key_types: &'a KeyTypes,
-    /// The watched key. No read of it may return an older version than `WATCH` did.
-    pub(crate) watched: Option<Arc<WatchedKey>>,
-    /// Whether the steps run only if the watched key is unchanged.
+    /// The watched keys. No read of one may return an older version than `WATCH` did.
+    pub(crate) watched: Option<WatchedKeys>,
+    /// Whether the steps run only if their watched key is unchanged.
     pub(crate) is_guarded: bool,
+    pub(crate) locks: Option<Locks>,
+    /// The times at which the results of the gets were current, while they run without the locks that they may need.
+    pub(crate) snapshot: Option<Mutex<Snapshot>>,
     scope: Scope,
     recent_writes: &'a mut RecentWrites,
     pub(crate) memory: ReplyMemory<'a>,
@@ -94,10 +105,19 @@ pub(crate) struct BatchState {
     timeout: Option<MemoryTimeout>,
 }
 
+/// The gets and puts for some groups of steps.
+pub(crate) struct Operations<'a> {
+    pub(crate) operations: Vec<KeyOperation<'a>>,
+    /// The keys of the last writes, latest first.
+    last_written: Vec<Key>,
+}
+
 /// The result of a get or put that has not failed.
 enum Progress {
     /// All steps have their replies. The causal context is empty if nothing was written.
     Done { context: Bytes },
+    /// A transaction on the key was aborted with this error, and has changed nothing.
+    Discarded(Reply),
     /// Some steps are still pending, because their next reply got no memory. Nothing was written.
     NeedsMemory { bytes: usize },
 }
@@ -107,7 +127,7 @@ impl Progress {
 
     const fn missing_bytes(&self) -> Option<usize> {
         match self {
-            Self::Done { .. } => None,
+            Self::Done { .. } | Self::Discarded(_) => None,
             Self::NeedsMemory { bytes } => Some(*bytes),
         }
     }
@@ -135,10 +155,11 @@ impl<'a> Executor<'a> {
         state: &'a mut BatchState,
     ) -> Self {
         let watched = match &session.state.watch {
-            Some(Watch::Key(watched)) => Some(Arc::clone(watched)),
-            Some(Watch::Failed | Watch::Rejected) | None => None,
+            Some(Watch::Keys(watched)) => Some(Arc::clone(watched)),
+            Some(Watch::Failed) | None => None,
         };
         Self {
+            session,
             server: &session.server,
             handle: &session.handle,
             connection_id: session.id,
@@ -146,6 +167,8 @@ impl<'a> Executor<'a> {
             key_types: &session.key_types,
             watched,
             is_guarded: false,
+            locks: None,
+            snapshot: None,
             scope,
             recent_writes,
             memory,
@@ -158,6 +181,12 @@ impl<'a> Executor<'a> {
 
     fn has_read_enough(&self) -> bool {
         self.read_bytes.load(Ordering::Relaxed) >= self.max_read_bytes
+    }
+
+    /// Releases the memory of the replies that have arrived since `mark`, and have been dropped.
+    pub(crate) fn forget_replies(&mut self, mark: MemoryMark) {
+        self.memory.release_since(mark);
+        *self.read_bytes.get_mut() = 0;
     }
 
     /// Runs the steps of a barrier, and returns their replies in the same order. Consecutive steps on one key run
@@ -180,22 +209,49 @@ impl<'a> Executor<'a> {
     /// Runs steps, and stores their replies in them. If `may_defer` is set, stops instead of failing when the replies
     /// reach the memory limit or `max_read_bytes`. Returns `true` if no step is left pending.
     pub(crate) async fn run_groups(&mut self, groups: Vec<StepGroup<'_>>, may_defer: bool) -> bool {
-        let last_written: Vec<Key> =
+        let mut work = self.plan_operations(groups);
+        // Waiting for a permit while holding locks could deadlock.
+        let max_scripts = self.locks.as_ref().map(|_| MAX_LOCKED_SCRIPTS);
+        self.run_operations(&mut work, max_scripts, may_defer).await
+    }
+
+    pub(crate) fn plan_operations<'s>(&self, groups: Vec<StepGroup<'s>>) -> Operations<'s> {
+        let last_written =
             groups.iter().rev().filter_map(StepGroup::written_key).take(MAX_RECENT_WRITES).cloned().collect();
-        let mut operations = combine(groups, self.server.handle.shared.max_value_bytes);
+        Operations { operations: combine(groups, self.server.handle.shared.max_value_bytes), last_written }
+    }
+
+    /// Waits for permits to run some of `operations` together, if any of them has scripts.
+    pub(crate) fn acquire_script_permits(
+        &self,
+        operations: &[KeyOperation<'_>],
+    ) -> OptionFuture<Pin<Box<impl Future<Output = Permit<ClientId>> + use<'a>>>> {
+        let (server, client, count) = (self.server, &self.handle.client_id, operations.len() as u64);
+        let acquire = || Box::pin(server.script_permits.acquire_up_to(client.clone(), count));
+        operations.iter().any(KeyOperation::has_scripts).then(acquire).into()
+    }
+
+    /// Runs operations round by round, as [`Self::run_groups`] describes. `max_scripts` is the number of scripts that may run
+    /// together without further permits.
+    pub(crate) async fn run_operations(
+        &mut self,
+        work: &mut Operations<'_>,
+        max_scripts: Option<usize>,
+        may_defer: bool,
+    ) -> bool {
+        let Operations { operations, last_written } = work;
         let mut rest = &mut operations[..];
         let mut is_complete = true;
         // Later rounds must not overtake a deferred step.
         while is_complete && let Some(round) = rest.first().map(|operation| operation.round) {
             let mut count = rest.partition_point(|operation| operation.round == round);
             let mut script_permits = None;
-            if rest[..count].iter().any(KeyOperation::has_scripts) {
-                let permits = Box::pin(
-                    self.server.script_permits.acquire_up_to(self.handle.client_id.clone(), count as u64),
-                )
-                .await;
-                count = script_permits.insert(permits).amount() as usize;
+            match max_scripts {
+                Some(max) if rest[..count].iter().any(KeyOperation::has_scripts) => count = count.min(max),
+                Some(_) => {}
+                None => script_permits = self.acquire_script_permits(&rest[..count]).await,
             }
+            count = script_permits.as_ref().map_or(count, |permits| permits.amount() as usize);
             let (sent, later) = rest.split_at_mut(self.handle.concurrency(count));
             let outcomes = self.send_concurrently(sent).await;
             // Other connections must be able to run while this one waits for memory.
@@ -220,11 +276,12 @@ impl<'a> Executor<'a> {
                     outcome => self.record_outcome(operation, outcome),
                 }
             }
+            self.release_finished(sent);
             rest = later;
         }
         debug_assert!(is_complete || may_defer);
-        for key in last_written.into_iter().rev() {
-            self.recent_writes.keep(key);
+        for key in last_written.iter().rev() {
+            self.recent_writes.keep(key.clone());
         }
         if may_defer && self.state.slowest.is_none() {
             self.state.slowest =
@@ -242,12 +299,36 @@ impl<'a> Executor<'a> {
         operations: &mut [KeyOperation<'_>],
     ) -> Vec<Result<Progress, RequestError>> {
         let started_at = Instant::now();
-        join_all(operations.iter_mut().map(|operation| async move {
-            let outcome = self.send(operation).await;
-            operation.duration = started_at.elapsed();
-            outcome
-        }))
-        .await
+        let send_all = async |operations: &mut [KeyOperation<'_>]| {
+            let outcomes = join_all(operations.iter_mut().map(|operation| async move {
+                let outcome = self.send(operation).await;
+                operation.duration = started_at.elapsed();
+                outcome
+            }))
+            .await;
+            self.release_finished(operations);
+            outcomes
+        };
+        let reads = if self.locks.is_some() {
+            operations.iter().filter(|operation| !operation.may_write()).count()
+        } else {
+            0
+        };
+        if reads == 0 || reads == operations.len() {
+            return send_all(operations).await;
+        }
+        // The keys that are only read must not stay locked while the writes wait for the disk.
+        operations.sort_by_key(KeyOperation::may_write);
+        let (reads, writes) = operations.split_at_mut(reads);
+        let (mut outcomes, written) = Box::pin(join(send_all(reads), send_all(writes))).await;
+        outcomes.extend(written);
+        outcomes
+    }
+
+    fn release_finished(&self, operations: &[KeyOperation<'_>]) {
+        if let Some(locks) = &self.locks {
+            locks.release_finished(operations);
+        }
     }
 
     /// Runs each Redis command of an operation as a separate put, after the combined put exceeded a
@@ -264,71 +345,6 @@ impl<'a> Executor<'a> {
         }
     }
 
-    /// Fails if the data that a command copies between keys may have been deleted at the other owners.
-    fn check_can_copy(&self) -> Outcome<()> {
-        if self.handle.shared.client_routes().is_some_and(|routes| routes.forbids_copies) {
-            return Err(from_request_error(&RequestError::Put(PutError::UnverifiedValue)));
-        }
-        Ok(())
-    }
-
-    /// Renames a key by writing `new` and then deleting `old`.
-    pub(crate) async fn rename(&mut self, old: Key, new: Key) -> Outcome {
-        self.check_can_copy()?;
-        let entry = self.read_source(&old, None).await?.ok_or_else(|| error("no such key"))?;
-        let bytes = entry.collection_bytes();
-        let copy =
-            move || Command::replace(entry.value.to_value(), entry.expires.map_or(Expiry::Never, Expiry::At));
-        let commands = self.handle.shared.offload.run(bytes, copy).await;
-        self.write_all(commands.into_iter().map(|command| (new.clone(), command)).collect()).await?;
-        self.write_all(vec![(old, Command::Delete)]).await.map(|()| Reply::OK)
-    }
-
-    /// Runs a command on several keys, by reading each source and then writing the destination.
-    pub(crate) async fn derive(&mut self, derived: &Arc<Derived>) -> Outcome {
-        let Effect { commands, reply } = self.compute(derived).await?;
-        if let Some(key) = &derived.destination {
-            self.write_all(commands.into_iter().map(|command| (key.clone(), command)).collect()).await?;
-        }
-        Ok(reply)
-    }
-
-    /// Reads the sources of a command, and returns its effect without applying it.
-    pub(crate) async fn compute(&mut self, derived: &Arc<Derived>) -> Outcome<Effect> {
-        if derived.destination.is_some() {
-            self.check_can_copy()?;
-        }
-        let mut entries = Vec::with_capacity(derived.sources.len());
-        for key in &derived.sources {
-            entries.push(self.read_source(key, derived.projection.as_ref()).await?);
-        }
-        let source_bytes: usize = entries.iter().flatten().map(Entry::collection_bytes).sum();
-        loop {
-            let derived = Arc::clone(derived);
-            let entries = entries.clone();
-            let work = move || -> Outcome<(Effect, usize)> {
-                let effect = derived.run(&entries.iter().map(Option::as_ref).collect::<Vec<_>>())?;
-                let bytes = effect.reply.size() + effect.commands.iter().map(Command::size).sum::<usize>();
-                Ok((effect, bytes))
-            };
-            let (effect, bytes) = self.handle.shared.offload.run(source_bytes, work).await?;
-            if let Some(effect) = self.reserve_or_wait(bytes, effect).await? {
-                return Ok(effect);
-            }
-        }
-    }
-
-    /// Reads a key's value or its excerpt, and reserves memory for it until the reply is sent.
-    async fn read_source(&mut self, key: &Key, projection: Option<&Projection>) -> Outcome<Option<Entry>> {
-        loop {
-            let object = self.get(key, projection).await.map_err(|failed| self.fail(key, &failed))?.object;
-            if let Some(object) = self.reserve_or_wait(STEP_BYTES + object.size(), object).await? {
-                let bytes = object.collection_bytes();
-                return Ok(self.handle.shared.offload.run(bytes, move || Entry::from_object(&object)).await);
-            }
-        }
-    }
-
     /// Runs write commands, and returns the first error, if any.
     pub(crate) async fn write_all(&mut self, commands: Vec<(Key, Command)>) -> Outcome<()> {
         let steps = commands.into_iter().map(|(key, command)| Step::new(key, Action::Write(command, as_ok)));
@@ -337,7 +353,7 @@ impl<'a> Executor<'a> {
     }
 
     async fn wait_for_memory(&mut self, bytes: usize) -> Outcome<()> {
-        self.memory.wait(bytes, &mut self.state.timeout).await
+        self.memory.wait(bytes, &mut self.state.timeout).await.inspect_err(|error| self.fail_program(error))
     }
 
     /// Reserves `bytes` for `data` until the reply is sent, and returns `data`.
@@ -378,6 +394,10 @@ impl<'a> Executor<'a> {
     /// Sends the get or put for the pending steps of an operation, and reserves memory for the replies as soon as they
     /// arrive.
     async fn send(&self, operation: &mut KeyOperation<'_>) -> Result<Progress, RequestError> {
+        if let Some(failure) = self.program_failure() {
+            operation.answer_pending(failure);
+            return Ok(Progress::NOTHING_WRITTEN);
+        }
         match operation.steps[0].action {
             Action::Read(_) => self.send_get(operation).await,
             Action::Write(..)
@@ -483,6 +503,8 @@ impl<'a> Executor<'a> {
         let key = operation.key();
         let read_only = operation.steps[0].read_only;
         let has_scripts = operation.has_scripts();
+        // A script may have to run again.
+        let releases_lock = operation.is_last && !has_scripts;
         let commands: Vec<&Command> = operation.commands().collect();
         // A write cannot run again if its reply gets no memory, so reserve the memory first.
         let mut permit = self.memory.permit();
@@ -499,15 +521,15 @@ impl<'a> Executor<'a> {
             }
         }
         let (results, context) = match has_scripts {
-            true => match Box::pin(self.run_scripts(key, &commands, read_only)).await? {
+            true => match Box::pin(self.run_scripts(key, &commands, read_only, releases_lock)).await? {
                 ScriptRun::Done { replies, context } => (replies, context),
-                ScriptRun::Discarded(error) => {
-                    operation.answer_pending(&error);
-                    return Ok(Progress::NOTHING_WRITTEN);
-                }
+                ScriptRun::Discarded(error) => return Ok(Progress::Discarded(error)),
                 ScriptRun::NeedsMemory { bytes } => return Ok(Progress::NeedsMemory { bytes }),
             },
-            false => self.write(key, &commands).await.map(|stored| (stored.replies, stored.context))?,
+            false => self
+                .write(key, &commands, releases_lock)
+                .await
+                .map(|stored| (stored.replies, stored.context))?,
         };
         drop(permit);
         for (step, mut result) in operation.steps.iter_mut().zip(results) {
@@ -520,7 +542,7 @@ impl<'a> Executor<'a> {
         }
         // Another node may have sent too few results. The writes must not run again.
         operation.answer_pending(&Reply::Null);
-        if has_scripts && context.is_empty() {
+        if has_scripts && context.is_empty() && (read_only.is_some() || !self.is_in_program()) {
             // Nothing was written, so the scripts can run again once there is memory for their replies.
             let bytes = operation.steps.iter().map(|step| step.result_bytes()).sum();
             if self.memory.try_reserve(bytes) {
@@ -544,7 +566,29 @@ impl<'a> Executor<'a> {
         &self,
         key: &Key,
         commands: &[&Command],
-    ) -> Result<gramme_api::PutResult, RequestError> {
+        releases_lock: bool,
+    ) -> Result<PutResult, RequestError> {
+        let access = self.access(key);
+        let order = access.map_or(PutOrder::Queued, |access| access.write_order(releases_lock));
+        self.put(key, commands, order).await.inspect(|result| self.record_put(access, releases_lock, result))
+    }
+
+    fn access(&self, key: &Key) -> Option<KeyAccess> {
+        self.locks.as_ref()?.access(key)
+    }
+
+    fn record_put(&self, access: Option<KeyAccess>, releases_lock: bool, result: &PutResult) {
+        if let (Some(locks), Some(access)) = (&self.locks, access) {
+            locks.on_put(access, releases_lock, result);
+        }
+    }
+
+    async fn put(
+        &self,
+        key: &Key,
+        commands: &[&Command],
+        order: PutOrder,
+    ) -> Result<PutResult, RequestError> {
         let attempt = |timeout_ms| {
             let change = WriteOp::Commands(commands.iter().copied().cloned().collect());
             // A coordinator that lacks the connection's last write must read it first. Otherwise, that write
@@ -552,11 +596,17 @@ impl<'a> Executor<'a> {
             let options = self.read_options(key);
             let context =
                 options.session.first().filter(|_| !matches!(commands, [Command::Set { .. }, ..])).cloned();
-            let mut put =
-                ClientPut { change, context, read_options: options, ..ClientPut::new(key.clone(), None) };
+            let order = order.clone();
+            let mut put = ClientPut {
+                change,
+                context,
+                read_options: options,
+                order,
+                ..ClientPut::new(key.clone(), None)
+            };
             put.options.may_share_token = true;
             put.options.timeout_ms = timeout_ms;
-            if let Some(version) = self.required_version() {
+            if let Some(version) = self.required_version(key) {
                 put.precondition = version.condition.clone();
                 put.covered_by = Some(version.context.clone());
             }
@@ -565,19 +615,40 @@ impl<'a> Executor<'a> {
         requests::write_patiently(self.handle, attempt).await
     }
 
-    /// Reads a key with one get, retrying while the node or the replicas are overloaded.
+    /// Reads a key or its private copy, retrying while the node or the replicas are overloaded.
     ///
     /// With a projection, the result may be an excerpt, whose size is not that of the key.
     pub(crate) async fn get(
         &self,
         key: &Key,
         projection: Option<&Projection>,
-    ) -> Result<gramme_api::GetResult, RequestError> {
+    ) -> Result<GetResult, RequestError> {
+        let access = self.access(key);
+        let Some(order) = access.and_then(|access| access.read_order(projection)) else {
+            return self.get_stored(key, projection).await;
+        };
+        let result = Box::pin(self.put(key, &[], order)).await?;
+        self.record_put(access, false, &result);
+        let object = result.object.ok_or(RequestError::Get(GetError::Other))?;
+        Ok(GetResult { context: Bytes::new(), object, owners: 1, validity: Validity::Unordered })
+    }
+
+    /// Like [`Self::get`], but ignores the key's private copy.
+    pub(crate) async fn get_stored(
+        &self,
+        key: &Key,
+        projection: Option<&Projection>,
+    ) -> Result<GetResult, RequestError> {
+        let ticket = self.access(key).map(|access| access.ticket);
         let attempt = |timeout_ms| {
             let options = GetOptions { timeout_ms, ..self.read_options(key) };
-            ClientGet { projection: projection.cloned(), ..ClientGet::new(key.clone(), options) }
+            ClientGet { key: key.clone(), options, projection: projection.cloned(), ticket }
         };
-        requests::read_patiently(self.handle, attempt).await
+        let found = requests::read_patiently(self.handle, attempt).await?;
+        if let Some(snapshot) = &self.snapshot {
+            snapshot.lock().add(found.validity);
+        }
+        Ok(found)
     }
 
     fn read_options(&self, key: &Key) -> GetOptions {
@@ -586,21 +657,28 @@ impl<'a> Executor<'a> {
             return GetOptions::default();
         }
         let last = self.recent_writes.get(key);
-        let watched = self.watched.as_deref().filter(|watched| watched.key == *key);
-        let watched = watched.and_then(|watched| watched.version.get()).map(|version| &version.context);
+        let watched = self.watched_version(key).map(|version| &version.context);
         let session = last.into_iter().chain(watched).cloned().collect();
         GetOptions { session, ..GetOptions::default() }
     }
 
-    /// Returns the version that the key must have for the steps to run, if any.
-    pub(crate) fn required_version(&self) -> Option<&WatchedVersion> {
-        self.watched.as_deref().filter(|_| self.is_guarded)?.version.get()
+    fn watched_version(&self, key: &Key) -> Option<&WatchedVersion> {
+        self.watched.as_ref()?.get(key)?.version.get()
+    }
+
+    /// Returns the version that `key` must have for the steps to run, if any.
+    pub(crate) fn required_version(&self, key: &Key) -> Option<&WatchedVersion> {
+        self.watched_version(key).filter(|_| self.is_guarded)
     }
 
     /// Fails the steps of an operation, or remembers its write for the connection's read-your-writes guarantee.
     fn record_outcome(&mut self, operation: &mut KeyOperation<'_>, outcome: Result<Progress, RequestError>) {
         let context = match outcome {
             Ok(Progress::Done { context }) => context,
+            Ok(Progress::Discarded(error)) => {
+                self.fail_program(&error);
+                return operation.answer_pending(&error);
+            }
             Ok(Progress::NeedsMemory { .. }) => {
                 return debug_panic!("a deferred operation has no outcome");
             }
@@ -615,7 +693,20 @@ impl<'a> Executor<'a> {
         }
     }
 
+    /// Remembers a commit for the connection's read-your-writes guarantee.
+    pub(crate) fn remember_write(&mut self, key: &Key, context: Bytes) {
+        if !context.is_empty() {
+            self.recent_writes.record(key.clone(), context);
+            self.recent_writes.keep(key.clone());
+        }
+    }
+
+    /// Returns the reply for a request that has failed, and records the consequences.
     pub(crate) fn fail(&mut self, key: &Key, failed: &RequestError) -> Reply {
+        // Only a commit stores a private copy.
+        let lock_lost = RequestError::Put(PutError::Interrupted(Interruption::Lock));
+        let is_private = self.is_in_program() && self.access(key).is_some();
+        let failed = if is_private && may_be_stored(failed) { &lock_lost } else { failed };
         self.state.has_written |= may_be_stored(failed);
         if self.scope == Scope::Unit && may_be_stored(failed) {
             self.scope = Scope::UnsettledUnit;
@@ -627,6 +718,8 @@ impl<'a> Executor<'a> {
         {
             self.recent_writes.forget(key);
         }
-        from_request_error(failed)
+        let reply = from_request_error(failed);
+        self.fail_program(&reply);
+        reply
     }
 }

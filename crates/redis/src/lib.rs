@@ -6,6 +6,7 @@ mod cluster;
 mod command_stats;
 mod connection;
 mod database;
+mod derive;
 mod diagnostics;
 mod error;
 mod executor;
@@ -14,6 +15,7 @@ mod handshake;
 mod info;
 mod keyspace;
 mod listing;
+mod locks;
 mod memory;
 mod operation;
 mod plan;
@@ -27,6 +29,7 @@ mod table;
 mod topology;
 mod transaction;
 mod unit;
+mod watch;
 
 use std::net::SocketAddr;
 use std::os::fd::AsRawFd;
@@ -42,7 +45,6 @@ use gramme_runtime::metrics::Interface;
 use gramme_runtime::node_info::NodeInfo;
 use gramme_transport::raw::TlsServer;
 use tokio::net::TcpListener;
-use tokio::sync::watch;
 use tokio::time::Interval;
 
 use clients::Registration;
@@ -67,7 +69,7 @@ pub async fn serve(
     (connections, workers): (Arc<Connections>, Arc<WorkerRuntimes>),
     stop: impl Future<Output = ()>,
 ) {
-    let stopping = watch::Sender::new(());
+    let stopping = tokio::sync::watch::Sender::new(());
     let broker = Arc::clone(&server.handle.shared.pubsub);
     let mut stopped = stopping.subscribe();
     let measuring = info::measure_command_rate(Arc::clone(&server));
@@ -78,7 +80,8 @@ pub async fn serve(
             _ = stopped.changed() => {}
         }
     });
-    let port = Port { address, tls, server, connections, workers, closing: watch::Sender::new(()) };
+    let port =
+        Port { address, tls, server, connections, workers, closing: tokio::sync::watch::Sender::new(()) };
     tokio::select! {
         () = port.run(listener) => {}
         () = stop => {}
@@ -98,7 +101,7 @@ struct Port {
     connections: Arc<Connections>,
     workers: Arc<WorkerRuntimes>,
     /// The signal for the open connections to close after their current commands.
-    closing: watch::Sender<()>,
+    closing: tokio::sync::watch::Sender<()>,
 }
 
 impl Port {

@@ -181,7 +181,6 @@ impl Executor<'_> {
 
     async fn run_to_completion(&mut self, barrier: BarrierCommand) -> Outcome {
         match barrier {
-            BarrierCommand::Rename(old, new) => self.rename(old, new).await,
             BarrierCommand::Derive(derived) => self.derive(&derived).await,
             BarrierCommand::Scan { bucket, cursor, options } => self.scan(bucket, cursor, options).await,
             BarrierCommand::Keys(bucket, pattern) => {

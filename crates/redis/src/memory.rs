@@ -127,6 +127,10 @@ pub(crate) struct ReplyMemory<'a> {
     too_large: Option<Reply>,
 }
 
+/// The size of a connection's reservation at some time, in bytes.
+#[derive(Clone, Copy)]
+pub(crate) struct MemoryMark(usize);
+
 impl<'a> ReplyMemory<'a> {
     /// Creates the memory for units that run together, and share the limit of one unit.
     pub(crate) fn for_batch(session: &'a Session, reservation: &'a mut Reservation) -> Self {
@@ -180,6 +184,17 @@ impl<'a> ReplyMemory<'a> {
             *timeout = self.reservation().prepare(bytes).await.err();
         }
         timeout.map_or(Ok(()), |timeout| Err(try_again(timeout)))
+    }
+
+    /// Returns the memory in use, for [`Self::release_since`].
+    pub(crate) fn mark(&mut self) -> MemoryMark {
+        MemoryMark(self.reservation().bytes())
+    }
+
+    /// Releases the memory of the replies that were reserved after `mark`, and have been dropped.
+    pub(crate) fn release_since(&mut self, mark: MemoryMark) {
+        let bytes = self.reservation().bytes();
+        self.reservation().undo_grow(bytes.saturating_sub(mark.0));
     }
 
     /// Returns the memory that no reply uses to the node's pool.

@@ -49,7 +49,7 @@ impl<'a> StepGroup<'a> {
         self
     }
 
-    fn key(&self) -> &Key {
+    pub(crate) fn key(&self) -> &Key {
         &self.steps[0].key
     }
 
@@ -76,6 +76,8 @@ pub(crate) struct KeyOperation<'a> {
     is_fence: bool,
     /// The position in the order of execution. The operations of one round have different keys, and run concurrently.
     pub(crate) round: usize,
+    /// Whether the operation releases the lock on its key.
+    pub(crate) is_last: bool,
     /// The duration of the get or put.
     pub(crate) duration: Duration,
     /// The size of the value that was read, or of the data that is written, in bytes.
@@ -101,6 +103,7 @@ impl<'a> KeyOperation<'a> {
             read_blocks: Vec::new(),
             is_fence,
             round,
+            is_last: false,
             duration,
             bytes: 0,
         };
@@ -119,6 +122,14 @@ impl<'a> KeyOperation<'a> {
 
     pub(crate) fn commands(&self) -> impl Iterator<Item = &Command> {
         self.steps.iter().filter_map(|step| step.action.command())
+    }
+
+    pub(crate) fn may_write(&self) -> bool {
+        self.steps[0].may_write()
+    }
+
+    pub(crate) fn is_pending(&self) -> bool {
+        self.steps.iter().any(|step| step.is_pending())
     }
 
     pub(crate) fn has_scripts(&self) -> bool {

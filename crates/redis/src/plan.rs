@@ -12,7 +12,7 @@ use gramme_resp::{Pattern, Reply};
 use crate::info::InfoReport;
 use crate::pubsub::PubSubCommand;
 use crate::scripts::commands::ScriptCommand;
-use crate::transaction::{WatchedBlock, WatchedKey};
+use crate::watch::{WatchedBlock, WatchedKey};
 
 /// The plan of a command. A transaction stores its steps by key, so its plans hold keys in place of steps.
 pub(crate) enum Plan<S = Step> {
@@ -29,7 +29,6 @@ pub(crate) enum Plan<S = Step> {
 }
 
 pub(crate) enum BarrierCommand {
-    Rename(Key, Key),
     Derive(Arc<Derived>),
     Scan { bucket: &'static str, cursor: u64, options: ScanOptions },
     Keys(&'static str, Pattern),
@@ -37,7 +36,7 @@ pub(crate) enum BarrierCommand {
     Flush(&'static [&'static str]),
     Info(InfoReport),
     Script(ScriptCommand),
-    Watch(Arc<WatchedKey>),
+    Watch(Vec<Arc<WatchedKey>>),
     Exec(WatchedBlock),
 }
 
@@ -46,8 +45,7 @@ impl BarrierCommand {
     pub(crate) fn reply_bytes(&self) -> usize {
         match self {
             Self::Info(report) => report.size(),
-            Self::Rename(..)
-            | Self::Derive(_)
+            Self::Derive(_)
             | Self::Scan { .. }
             | Self::Keys(..)
             | Self::DbSize(_)
@@ -62,12 +60,7 @@ impl BarrierCommand {
     pub(crate) const fn is_listing(&self) -> bool {
         match self {
             Self::Scan { .. } | Self::Keys(..) | Self::DbSize(_) | Self::Flush(_) => true,
-            Self::Rename(..)
-            | Self::Derive(_)
-            | Self::Info(_)
-            | Self::Script(_)
-            | Self::Watch(_)
-            | Self::Exec(_) => false,
+            Self::Derive(_) | Self::Info(_) | Self::Script(_) | Self::Watch(_) | Self::Exec(_) => false,
         }
     }
 }

@@ -10,6 +10,7 @@
 //! | `store` | stores each user's scripts by their SHA-1 hash, for all nodes |
 //! | `locate` | finds the key that a script accesses |
 //! | `execute` | sends a connection's scripts to the coordinator, or to this node's script threads |
+//! | `remote` | runs a script on several keys, under locks |
 //! | `excerpt` | finds the part of a collection that a read-only script needs |
 //! | `messages` | carries the messages that a script publishes to the client's connection |
 //! | `jobs` | submits jobs to the script threads, which limit their CPU time |
@@ -22,6 +23,7 @@ mod jobs;
 mod locate;
 pub(crate) mod messages;
 mod rate_limit;
+mod remote;
 mod sandbox;
 mod store;
 mod threads;
@@ -33,6 +35,7 @@ use gramme_runtime::memory::MemoryBudget;
 
 pub(crate) use execute::ScriptRun;
 pub(crate) use locate::locate;
+pub(crate) use remote::declared_keys;
 use store::ScriptStore;
 
 use crate::server::Server;
@@ -51,8 +54,12 @@ pub(crate) struct Scripts {
 
 impl Scripts {
     pub(crate) fn new(worker_threads: usize, budget: &MemoryBudget) -> Self {
+        let max_threads = budget.fast_script_threads as usize;
         Self {
-            threads: ScriptThreads::new(worker_threads.max(2).min(budget.fast_script_threads as usize)),
+            threads: ScriptThreads::new(
+                worker_threads.max(2).min(max_threads),
+                budget.blocking_script_threads as usize,
+            ),
             store: ScriptStore::new(budget.script_sources as usize),
             log_limit: ClientRateLimit::new(LOG_LIMIT),
         }

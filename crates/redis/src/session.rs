@@ -21,7 +21,7 @@ use crate::clients::Registration;
 use crate::error::{Outcome, try_again};
 use crate::server::Server;
 use crate::topology::ServerName;
-use crate::transaction::Watch;
+use crate::watch::Watch;
 
 pub(crate) use gramme_api::REDIS_DATABASES as DATABASES;
 

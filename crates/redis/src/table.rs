@@ -13,6 +13,7 @@ use gramme_pubsub::SubscriptionKind::{Channel, Pattern, ShardChannel};
 use gramme_redis_data::args::Args as DataArgs;
 use gramme_redis_data::bulks;
 use gramme_redis_data::plan::{Plan as DataPlan, passthrough};
+use gramme_redis_data::several_keys::KeysPlan;
 use gramme_redis_data::table::{self as data, ALL, Access, KeySpec, NONE, ONE};
 use gramme_redis_data::unsupported::unknown_command;
 use gramme_resp::Reply;
@@ -23,7 +24,7 @@ use crate::plan::{BarrierCommand, Derived, Plan};
 use crate::pubsub;
 use crate::scripts::commands as scripts;
 use crate::session::{Args, Session};
-use crate::{cluster, database, diagnostics, handshake, info, transaction};
+use crate::{cluster, database, diagnostics, handshake, info, transaction, watch};
 
 /// The name, arity and required access of a Redis command, the function that builds its execution plan, and the cluster
 /// version from which all nodes know it.
@@ -34,6 +35,7 @@ pub(crate) struct CommandSpec(&'static str, i8, Access, Planner, ClusterVersion)
 enum Planner {
     Data(fn(&mut DataArgs<'_>) -> Outcome<DataPlan>),
     Derived(fn(&mut DataArgs<'_>) -> Outcome<Derived>),
+    Keys(fn(&mut DataArgs<'_>) -> Outcome<KeysPlan>),
     Session(fn(&mut Args<'_>) -> Outcome<Plan>),
 }
 
@@ -50,7 +52,7 @@ struct LaterRow {
 pub(crate) enum InScript {
     Allowed,
     Forbidden,
-    /// The command accesses all keys, but a script may access only one.
+    /// The command accesses all keys, but a script may access only those that it declares.
     AllKeys,
 }
 
@@ -62,6 +64,9 @@ static COMMANDS: LazyLock<Vec<CommandSpec>> = LazyLock::new(|| {
     let derived = |row: &data::CommandSpec<Derived>| {
         CommandSpec(row.0, row.1, row.2, Planner::Derived(row.3), ClusterVersion::FIRST)
     };
+    let keys = |row: &data::CommandSpec<KeysPlan>| {
+        CommandSpec(row.0, row.1, row.2, Planner::Keys(row.3), ClusterVersion::FIRST)
+    };
     let with_version = |row: &Row, since| CommandSpec(row.0, row.1, row.2, Planner::Session(row.3), since);
     let session = |row: &Row| with_version(row, ClusterVersion::FIRST);
     let later = LATER_COMMANDS.iter().filter(|later| later.since <= gramme_config::supported_version());
@@ -69,6 +74,7 @@ static COMMANDS: LazyLock<Vec<CommandSpec>> = LazyLock::new(|| {
         .chain(DATABASE_COMMANDS.iter().map(session))
         .chain(data::COLLECTION_COMMANDS.iter().map(data))
         .chain(SESSION_COMMANDS.iter().map(session))
+        .chain(data::SEVERAL_KEYS_COMMANDS.iter().map(keys))
         .chain(data::DERIVED_COMMANDS.iter().map(derived))
         .chain(later.map(|later| with_version(&later.row, later.since)))
         .collect()
@@ -83,7 +89,6 @@ static LATER_COMMANDS: &[LaterRow] = &[LaterRow {
 
 #[rustfmt::skip]
 static DATABASE_COMMANDS: &[Row] = &[
-    Row("rename", 3, Write([1, 2, 1]), database::rename),
     Row("scan", -2, Read(NONE), database::scan),
     Row("keys", 2, Read(NONE), |args| Ok(BarrierCommand::Keys(args.session.bucket(), args.pattern()?).into())),
     Row("dbsize", 1, Read(NONE), |args| Ok(BarrierCommand::DbSize(args.session.bucket()).into())),
@@ -112,8 +117,8 @@ static SESSION_COMMANDS: &[Row] = &[
     Row("multi", 1, Authenticated, transaction::multi),
     Row("exec", 1, Authenticated, |_| Err(error("EXEC without MULTI"))),
     Row("discard", 1, Authenticated, transaction::discard),
-    Row("watch", -2, NoScript(ALL), transaction::watch),
-    Row("unwatch", 1, Authenticated, transaction::unwatch),
+    Row("watch", -2, NoScript(ALL), watch::watch),
+    Row("unwatch", 1, Authenticated, watch::unwatch),
     Row("hello", -1, Public, handshake::hello),
     Row("auth", -2, Public, handshake::auth),
     Row("quit", -1, Public, handshake::quit),
@@ -215,6 +220,12 @@ impl CommandSpec {
                 let words = [&[Bytes::from_static(self.0.as_bytes())][..], arguments.as_slice()].concat();
                 let derived = plan(&mut DataArgs { session: &mut *session, name: self.0, arguments });
                 derived.map(|derived| database::plan_derived(session, derived, words))
+            }
+            Planner::Keys(plan) => {
+                plan(&mut DataArgs { session, name: self.0, arguments }).map(|plan| match plan {
+                    KeysPlan::One(plan) => plan.into(),
+                    KeysPlan::Several(derived) => BarrierCommand::Derive(derived.into()).into(),
+                })
             }
             Planner::Session(plan) => plan(&mut Args { session, name: self.0, arguments }),
         };

@@ -1,4 +1,4 @@
-//! `MULTI` blocks and `WATCH`.
+//! `MULTI` blocks.
 //!
 //! The commands of a block are first planned like any others, and their steps are then grouped by key. The executor
 //! sends each group as one get or put. If a key's steps do not fit in one, they are replaced by a script that the
@@ -9,89 +9,39 @@
 //! its last write, and a plain key's that of its first, so that a lock's release follows the writes before it.
 //!
 //! A command such as `ZUNIONSTORE` is a barrier, because it reads other keys. If the next part uses its destination, its
-//! writes go in the same put as that part's script. Other clients could change the result before any later use, so a
-//! block with such a use is rejected.
+//! writes go in the same put as that part's script, which is atomic even without locks.
 //!
-//! `WATCH` reads the key and records its version. `EXEC` sends the whole block as one transaction, with that
-//! version as its precondition. Both are barriers, so the connection plans no later command until they have run.
+//! A block with only steps is locked together with its pipeline. One with a barrier, a move or watched keys is a
+//! [program](crate::locks). A listing such as `KEYS` would not see private copies, so it ends a *section*, which is locked and
+//! committed by itself.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::sync::{Arc, OnceLock};
-use std::time::{Duration, Instant};
+use std::sync::Arc;
 
 use bytes::Bytes;
-use gramme_object::{Command, ETag, Key, Precondition, Program, Projection, RequiredVersion, Script, limits};
-use gramme_pubsub::Message;
+use gramme_api::LockPurpose;
+use gramme_object::{Command, Key, Program, RequiredVersion, Script, limits};
 use gramme_redis_data::unsupported::unsupported;
 use gramme_resp::{Reply, Version};
+use gramme_wire::peer::LockMode;
 
 use crate::error::{Outcome, coded, error, needs_upgrade, too_large};
 use crate::executor::Executor;
 use crate::listing::ClientInput;
+use crate::locks::{Copies, LockRequest, is_move};
 use crate::memory::RequestMemory;
 use crate::operation::StepGroup;
 use crate::plan::{Action, BarrierCommand, Derived, Effect, Fold, Plan, Step, as_ok};
-use crate::pubsub::{self, PubSubCommand};
 use crate::scripts::commands::ScriptCommand;
-use crate::scripts::{ReadOnly, is_script, locate, max_job_bytes, messages, script_step};
-use crate::session::{Args, Multi, Session};
+use crate::scripts::{ReadOnly, is_script, locate, max_job_bytes, script_step};
+use crate::session::{Args, ConnectionState, KeyTypes, Multi, Session};
 use crate::table::CommandSpec;
 use crate::unit::{BlockEffects, Work};
+use crate::watch::{self, WatchedKeys, unwatch};
 
-/// The time for which `EXEC` can verify that an absent key has stayed absent.
-///
-/// Tombstone GC can remove all traces of a key 30 seconds after its last change. The rest of that time allows for the put's
-/// timeout and for clock skew.
-const MAX_ABSENCE_AGE: Duration = Duration::from_secs(20);
-
-/// The effect of a connection's `WATCH` commands on its next `EXEC`.
-#[derive(Clone)]
-pub(crate) enum Watch {
-    Key(Arc<WatchedKey>),
-    /// A version could not be recorded, so `EXEC` must assume that the key has changed.
-    Failed,
-    /// The client tried to watch a second key, so `EXEC` fails.
-    Rejected,
-}
-
-pub(crate) struct WatchedKey {
-    pub(crate) key: Key,
-    /// The version that the first successful `WATCH` has read.
-    pub(crate) version: OnceLock<WatchedVersion>,
-}
-
-pub(crate) struct WatchedVersion {
-    /// The signed causal context of the read.
-    pub(crate) context: Bytes,
-    /// The condition that holds as long as the key is unchanged.
-    pub(crate) condition: Precondition,
-    /// The time before the read started.
-    read_at: Instant,
-}
-
-impl WatchedVersion {
-    /// Returns `true` if the condition still detects every write since the read.
-    ///
-    /// It always does if the key had a value, because it then requires one.
-    fn is_verifiable(&self, now: Instant) -> bool {
-        self.condition.if_match.is_some() || now.duration_since(self.read_at) <= MAX_ABSENCE_AGE
-    }
-}
-
-/// A `MULTI` block that runs only if the watched key is unchanged.
-pub(crate) struct WatchedBlock {
-    watched: Arc<WatchedKey>,
-    replies: Vec<WatchedReply>,
-    steps: Vec<Step>,
-}
-
-/// The source of the reply to a command of a watched block.
-enum WatchedReply {
-    Known(Reply),
-    NextStep,
-    /// A message that is published if the block runs.
-    Publish(Message),
-}
+/// The names of the blocks that are rejected if their keys cannot be locked.
+const WATCHED_BLOCK: &str = "watch|second-key";
+const STORED_RESULT: &str = "exec|stored-result";
 
 pub(crate) fn multi(args: &mut Args<'_>) -> Outcome<Plan> {
     if args.session.state.multi.is_some() {
@@ -113,45 +63,6 @@ pub(crate) fn reject_exec(session: &mut Session) -> Reply {
     coded("EXECABORT", "Transaction discarded because of: wrong number of arguments for 'exec' command")
 }
 
-pub(crate) fn unwatch(args: &mut Args<'_>) -> Outcome<Plan> {
-    args.session.state.watch = None;
-    Ok(Reply::OK.into())
-}
-
-pub(crate) fn watch(args: &mut Args<'_>) -> Outcome<Plan> {
-    if args.session.state.multi.is_some() {
-        return Err(error("WATCH inside MULTI is not allowed"));
-    }
-    // If this command fails, `EXEC` must not run unguarded.
-    let earlier = args.session.state.watch.replace(Watch::Failed);
-    let key = args.key()?;
-    let mut has_second_key = false;
-    while args.arguments.len() > 0 {
-        has_second_key |= args.key()? != key;
-    }
-    let watch = match earlier {
-        _ if has_second_key => None,
-        None => Some(Watch::Key(Arc::new(WatchedKey { key, version: OnceLock::new() }))),
-        Some(Watch::Key(watched)) if watched.key == key => Some(Watch::Key(watched)),
-        Some(Watch::Key(watched)) if watched.version.get().is_some() => None,
-        // Clients do not send `UNWATCH` after a failed `WATCH`. If later ones failed too, a pooled connection
-        // would never reach the `EXEC` that clears its state.
-        Some(Watch::Key(_)) => Some(Watch::Failed),
-        failed @ Some(Watch::Failed | Watch::Rejected) => failed,
-    };
-    args.session.state.watch = Some(watch.clone().unwrap_or(Watch::Rejected));
-    match watch {
-        None => Err(second_key(args.session)),
-        Some(Watch::Key(watched)) => Ok(BarrierCommand::Watch(watched).into()),
-        Some(Watch::Failed | Watch::Rejected) => Ok(Reply::OK.into()),
-    }
-}
-
-fn second_key(session: &Session) -> Reply {
-    let reason = "a connection can watch only one key, and its transaction can access only that key; nothing was changed";
-    unsupported(session, "watch|second-key", reason)
-}
-
 /// Plans the `EXEC` of the open block.
 pub(crate) async fn plan_exec(memory: &mut RequestMemory<'_>) -> Outcome<Work> {
     let state = &mut memory.session.state;
@@ -162,29 +73,49 @@ pub(crate) async fn plan_exec(memory: &mut RequestMemory<'_>) -> Outcome<Work> {
     let multi = multi.filter(|multi| !multi.has_failed).ok_or_else(aborted)?;
     // Commands such as `SELECT` take effect when they are planned, so they change a copy of the state.
     let before = state.clone();
-    let block = plan_block(memory, multi, watch.is_some()).await;
+    let watched = watch.map(|watch| watch.into_keys(memory.session));
+    let only_key = watched
+        .as_ref()
+        .and_then(Option::as_ref)
+        .filter(|keys| keys.len() == 1)
+        .and_then(|keys| keys.keys().next());
+    let block = plan_block(memory, multi, only_key).await;
     let session = &mut *memory.session;
     let state = std::mem::replace(&mut session.state, before);
     debug_assert_eq!(state.version, session.state.version, "a block cannot change the protocol");
     let block = block?;
     let version = check_version(session, &block)?;
-    if let Some(watch) = watch {
-        let specs = block.iter().filter_map(|queued| queued.call.spec).collect();
-        return Ok(Work::Watched(
-            plan_watched(session, watch, block, version)?,
-            Box::new(BlockEffects { specs, state }),
-        ));
+    let specs = || block.iter().filter_map(|queued| queued.call.spec).collect();
+    match (&watched, only_key) {
+        (Some(None), _) => {
+            return Ok(Work::Watched(
+                Reply::NullArray.into(),
+                Box::new(BlockEffects { specs: specs(), state }),
+            ));
+        }
+        (Some(Some(keys)), Some(key))
+            if block.iter().all(|queued| watch::stays_on_key(&queued.call.plan, key)) =>
+        {
+            let effects = Box::new(BlockEffects { specs: specs(), state });
+            return Ok(Work::Watched(watch::plan_on_one_key(session, keys, key, block, version)?, effects));
+        }
+        _ => {}
     }
     let to_script = |key: &Key, commands, read_only| script_steps(session, key, commands, version, read_only);
     let max_bytes = session.server.handle.shared.budget.max_collection_bytes();
-    let transaction = Transaction::new(block, max_bytes, &to_script)?;
-    if transaction.uses_result_too_late() {
-        let reason = "another client could change a stored result before the block uses it; nothing was changed. Put the \
-                      commands on a destination directly after the one that stores it. To use it as a source, send the \
-                      commands without MULTI, and choose a name that no other client uses";
-        return Err(unsupported(&*session, "exec|stored-result", reason));
+    let mut transaction = Transaction::new(block, max_bytes, &to_script)?;
+    let has_strict_write = || transaction.written_keys().any(Key::is_strict);
+    let reason = "a strict key cannot depend on other keys; nothing was changed";
+    match watched.flatten() {
+        Some(keys) if keys.keys().any(Key::is_strict) || has_strict_write() => {
+            return Err(unsupported(&*session, WATCHED_BLOCK, reason));
+        }
+        Some(keys) => transaction.guard = Some(Box::new(Guard { keys, state })),
+        None if transaction.uses_result_too_late() && has_strict_write() => {
+            return Err(unsupported(&*session, STORED_RESULT, reason));
+        }
+        None => session.state = state,
     }
-    session.state = state;
     Ok(Work::Transaction(transaction))
 }
 
@@ -201,10 +132,11 @@ fn check_version(session: &Session, block: &[QueuedCall]) -> Outcome<RequiredVer
     Ok(RequiredVersion(required))
 }
 
+/// Plans the commands of a block. `watched` is the watched key, if there is exactly one.
 async fn plan_block(
     memory: &mut RequestMemory<'_>,
     multi: Multi,
-    is_watched: bool,
+    watched: Option<&Key>,
 ) -> Outcome<Vec<QueuedCall>> {
     memory.admit_exec(multi.memory)?;
     memory.session.start_planning();
@@ -216,7 +148,7 @@ async fn plan_block(
             Err(denied) => Call { spec: None, plan: denied.into() },
         };
         // The scripts of a watched block run on the watched key.
-        if !is_watched {
+        if !watched.is_some_and(|key| watch::stays_on_key(&call.plan, key)) {
             call.plan = locate(memory, call.plan, true).await?;
         }
         memory.admit(&call.plan, 0)?;
@@ -237,24 +169,46 @@ impl<S> Call<S> {
         self.spec.map_or("", CommandSpec::name)
     }
 
+    fn barrier(&self) -> Option<&BarrierCommand> {
+        if let Plan::Barrier(barrier) = &self.plan { Some(barrier) } else { None }
+    }
+
     fn derived(&self) -> Option<&Arc<Derived>> {
-        let Plan::Barrier(barrier) = &self.plan else { return None };
-        if let BarrierCommand::Derive(derived) = &**barrier { Some(derived) } else { None }
+        if let BarrierCommand::Derive(derived) = self.barrier()? { Some(derived) } else { None }
     }
 }
 
 /// A call and its request, which is needed if the call runs in a script.
-struct QueuedCall {
-    call: Call,
-    words: Vec<Bytes>,
+pub(crate) struct QueuedCall {
+    pub(crate) call: Call,
+    pub(crate) words: Vec<Bytes>,
 }
 
 /// A function that converts commands on one key to the steps of a script.
 type ToScript<'a> = dyn Fn(&Key, Vec<Vec<Bytes>>, Option<ReadOnly>) -> Outcome<Vec<Step>> + 'a;
 
-/// A `MULTI` block without `WATCH`. Its barriers divide it into parts that run one after another.
+/// A `MULTI` block. Its barriers divide it into parts that run one after another.
 pub(crate) struct Transaction {
     parts: Vec<Part>,
+    /// Whether the block moves a member from one key to another.
+    is_move: bool,
+    guard: Option<Box<Guard>>,
+    stage: Stage,
+}
+
+/// The condition of a block after `WATCH`.
+struct Guard {
+    keys: WatchedKeys,
+    /// The connection's state after commands such as `SELECT`, which applies only if the block runs.
+    state: ConnectionState,
+}
+
+enum Stage {
+    Planned,
+    /// [`Transaction::run`] has given each command its reply.
+    Finished,
+    /// `EXEC` has this reply instead of an array.
+    Failed(Reply),
 }
 
 /// Consecutive commands of a block, of which only the last can be a barrier.
@@ -274,12 +228,25 @@ struct KeySteps {
 
 impl Transaction {
     fn new(mut block: Vec<QueuedCall>, max_bytes: usize, to_script: &ToScript<'_>) -> Outcome<Self> {
+        let is_move = is_move(block.iter().flat_map(|queued| queued.call.plan.steps()));
         let mut parts: Vec<Part> = Vec::new();
         for calls in block.split_inclusive_mut(|queued| queued.call.plan.is_barrier()) {
             let part = Part::new(calls, parts.last().and_then(Part::destination), max_bytes, to_script)?;
             parts.push(part);
         }
-        Ok(Self { parts })
+        Ok(Self { parts, is_move, guard: None, stage: Stage::Planned })
+    }
+
+    /// Returns `true` if the block takes its own locks, instead of sharing those of its pipeline.
+    pub(crate) fn has_own_locks(&self) -> bool {
+        matches!(self.stage, Stage::Planned)
+            && (self.is_move || self.guard.is_some() || self.barriers().next().is_some())
+    }
+
+    /// Returns the keys that steps and derived commands may write.
+    fn written_keys(&self) -> impl Iterator<Item = &Key> {
+        let stored = self.calls().filter_map(Call::derived).flat_map(|derived| &derived.destinations);
+        self.steps().filter(|step| step.may_write()).map(|step| &step.key).chain(stored)
     }
 
     /// Returns `true` if the destination of a barrier is the source of a later one, or has steps after the next part.
@@ -287,7 +254,8 @@ impl Transaction {
         let mut stored = BTreeSet::<&Key>::new();
         let mut latest = None::<&Key>;
         for part in &self.parts {
-            let sources = part.derived().into_iter().flat_map(|derived| &derived.sources);
+            let sources =
+                part.derived().into_iter().flat_map(|derived| &derived.sources).map(|source| &source.key);
             if part
                 .by_key
                 .keys()
@@ -316,22 +284,13 @@ impl Transaction {
         self.parts.iter().flat_map(|part| part.by_key.values()).flat_map(|own| &own.steps)
     }
 
-    /// Returns the number of gets, puts and barriers.
-    pub(crate) fn requests(&self) -> usize {
-        self.parts.iter().map(|part| part.by_key.len()).sum::<usize>() + self.barriers().count()
+    pub(crate) fn steps_mut(&mut self) -> impl Iterator<Item = &mut Step> {
+        self.parts.iter_mut().flat_map(|part| part.by_key.values_mut()).flat_map(|own| &mut own.steps)
     }
 
-    /// Returns `true` if a step writes a strict key, or a script whose key is not known could do so.
-    pub(crate) fn may_write_strict_key(&self) -> bool {
-        self.steps().any(Step::is_strict_write)
-            || self.calls().any(|call| match &call.plan {
-                Plan::Barrier(barrier) => {
-                    matches!(**barrier, BarrierCommand::Script(ScriptCommand::Eval { read_only: None, .. }))
-                        || matches!(&**barrier, BarrierCommand::Derive(derived)
-                            if derived.destination.as_ref().is_some_and(Key::is_strict))
-                }
-                Plan::Done(_) | Plan::Steps(..) | Plan::PubSub(_) => false,
-            })
+    /// Returns the number of keys with steps in each part, in total.
+    pub(crate) fn requests(&self) -> usize {
+        self.parts.iter().map(|part| part.by_key.len()).sum()
     }
 
     /// Returns the pending steps that precede the first barrier.
@@ -342,6 +301,9 @@ impl Transaction {
     /// Fails the commands that did not run while they were planned.
     pub(crate) fn fail(&mut self, error: &Reply) {
         debug_assert!(self.steps().all(Step::is_pending), "the transaction has started");
+        if self.has_own_locks() {
+            return self.abort(error.clone());
+        }
         for part in &mut self.parts {
             part.by_key.clear();
             for call in &mut part.calls {
@@ -350,24 +312,60 @@ impl Transaction {
         }
     }
 
+    fn abort(&mut self, reply: Reply) {
+        self.parts.clear();
+        self.stage = Stage::Failed(reply);
+    }
+
     /// Runs the pending steps and the barriers.
     pub(crate) async fn run(&mut self, executor: &mut Executor<'_>, client: &mut ClientInput<'_>) {
-        let mut rest = &mut self.parts[..];
-        while let Some((part, later)) = rest.split_first_mut() {
-            let groups = part.groups().collect();
-            executor.run_groups(groups, false).await;
-            if let Some(last) = part.calls.last_mut() {
-                if let Some(next) = later.first_mut() {
-                    Box::pin(next.run_with_store(last, executor)).await;
-                }
-                executor.run_barrier(&mut last.plan, client).await;
-            }
-            rest = later;
+        match self.run_sections(executor, client).await {
+            Ok(()) => self.stage = Stage::Finished,
+            Err(reply) => self.abort(reply),
         }
     }
 
-    /// Returns the commands, each with its own steps.
-    pub(crate) fn into_calls(self) -> Vec<Call> {
+    async fn run_sections(
+        &mut self,
+        executor: &mut Executor<'_>,
+        client: &mut ClientInput<'_>,
+    ) -> Outcome<()> {
+        let uses_result = self.uses_result_too_late();
+        let mut watched = self.guard.as_ref().map(|guard| &guard.keys);
+        if self.parts.is_empty() {
+            // Even an empty block checks the watched keys.
+            self.parts.push(Part { calls: Vec::new(), by_key: BTreeMap::new() });
+        }
+        for section in self.parts.split_inclusive_mut(Part::ends_with_listing) {
+            if let [part] = section
+                && (part.barrier().is_none() || part.ends_with_listing())
+                && !self.is_move
+                && watched.is_none()
+            {
+                executor.run_in_order(part.groups().collect(), LockPurpose::Block, false).await;
+            } else {
+                let mut request = lock_request(section, watched, executor.key_types);
+                request.required_by =
+                    request.required_by.or_else(|| uses_result.then(|| STORED_RESULT.to_owned()));
+                executor.lock(request).await?;
+                let outcome = run_parts(section, watched.take(), executor, client).await;
+                executor.commit().await.and(outcome)?;
+            }
+            if let Some(listing) = section.last_mut().and_then(|part| part.calls.last_mut()) {
+                executor.run_barrier(&mut listing.plan, client).await;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the connection's new state if it depended on the block's running, and the commands, each with its own steps.
+    ///
+    /// # Errors
+    /// Returns the reply to `EXEC` if the block has not run, or has failed as a whole.
+    pub(crate) fn into_calls(self) -> Outcome<(Option<ConnectionState>, Vec<Call>)> {
+        if let Stage::Failed(reply) = self.stage {
+            return Err(reply);
+        }
         let mut all = Vec::new();
         for Part { calls, mut by_key } in self.parts {
             for Call { spec, plan } in calls {
@@ -381,8 +379,62 @@ impl Transaction {
                 all.push(Call { spec, plan });
             }
         }
-        all
+        Ok((self.guard.map(|guard| guard.state), all))
     }
+}
+
+/// Returns the locks for a section of a block, which checks the `watched` keys.
+fn lock_request(section: &[Part], watched: Option<&WatchedKeys>, key_types: &KeyTypes) -> LockRequest {
+    let mut request = LockRequest::default();
+    request.copies = Copies::Written;
+    request.required_by = watched.map(|_| WATCHED_BLOCK.to_owned());
+    let mut watched_mode = LockMode::Read;
+    for part in section {
+        for step in part.by_key.values().flat_map(|own| &own.steps) {
+            request.add_step(step);
+        }
+        match part.barrier() {
+            Some(BarrierCommand::Derive(derived)) => request.add_derived(derived),
+            Some(BarrierCommand::Script(ScriptCommand::Eval { script, bucket, read_only })) => {
+                request.add_script(key_types, script, bucket, *read_only);
+                // The script need not declare the watched key.
+                watched_mode = LockMode::Write;
+            }
+            _ => {}
+        }
+    }
+    for key in watched.into_iter().flat_map(|watched| watched.keys()) {
+        request.add(key, watched_mode);
+    }
+    request
+}
+
+/// Runs a section of a block under its locks, except for a listing at its end.
+async fn run_parts(
+    mut rest: &mut [Part],
+    watched: Option<&WatchedKeys>,
+    executor: &mut Executor<'_>,
+    client: &mut ClientInput<'_>,
+) -> Outcome<()> {
+    if let Some(watched) = watched {
+        executor.check_watched(watched).await?;
+    }
+    while let Some((part, later)) = rest.split_first_mut() {
+        executor.run_groups(part.groups().collect(), false).await;
+        if let Some(failure) = executor.program_failure() {
+            return Err(failure.clone());
+        }
+        if !part.ends_with_listing()
+            && let Some(last) = part.calls.last_mut()
+        {
+            if let Some(next) = later.first_mut() {
+                Box::pin(next.run_with_store(last, executor)).await;
+            }
+            executor.run_barrier(&mut last.plan, client).await;
+        }
+        rest = later;
+    }
+    Ok(())
 }
 
 impl Part {
@@ -438,16 +490,25 @@ impl Part {
         self.calls.last()?.derived()
     }
 
+    fn barrier(&self) -> Option<&BarrierCommand> {
+        self.calls.last()?.barrier()
+    }
+
+    fn ends_with_listing(&self) -> bool {
+        self.barrier().is_some_and(BarrierCommand::is_listing)
+    }
+
     fn destination(&self) -> Option<&Key> {
-        self.derived()?.destination.as_ref()
+        self.derived()?.only_destination()
     }
 
     /// Runs the preceding barrier together with the steps of this part, if it stores a result in one of their keys.
     async fn run_with_store(&mut self, barrier: &mut Call<Key>, executor: &mut Executor<'_>) {
         let Some(derived) = barrier.derived() else { return };
-        let Some(key) = &derived.destination else { return };
+        let Some(key) = derived.only_destination() else { return };
         let Some(own) = self.by_key.get_mut(key) else { return };
-        let Effect { commands, reply } = executor.compute(derived).await.unwrap_or_else(Effect::from);
+        let Effect { mut writes, reply } = executor.compute(derived).await.unwrap_or_else(Effect::from);
+        let commands = writes.pop().unwrap_or_default();
         let count = commands.len();
         for command in commands.into_iter().rev() {
             own.steps.push_front(Step::new(key.clone(), Action::Write(command, as_ok)));
@@ -499,78 +560,8 @@ fn single_key_command(words: &[Bytes], nth: usize, count: usize) -> Vec<Bytes> {
     [&words[..1], &words[1 + nth * width..][..width]].concat()
 }
 
-/// Converts the plans of a block to the single plan of an `EXEC` after `WATCH`.
-fn plan_watched(
-    session: &Session,
-    watch: Watch,
-    block: Vec<QueuedCall>,
-    version: RequiredVersion,
-) -> Outcome<Plan> {
-    let watched = match watch {
-        // After a change of `strict_keys`, the name may refer to another stored key.
-        Watch::Key(watched)
-            if watched.version.get().is_some() && session.key_types.refers_to(&watched.key) =>
-        {
-            watched
-        }
-        Watch::Key(_) | Watch::Failed => return Ok(Reply::NullArray.into()),
-        Watch::Rejected => return Err(second_key(session)),
-    };
-    let mut replies = Vec::new();
-    let mut commands = Vec::new();
-    let mut read_only = Some(ReadOnly::Script);
-    for QueuedCall { call, words } in block {
-        let reply = match call.plan {
-            Plan::Done(reply) => WatchedReply::Known(reply),
-            Plan::Steps(steps, _) if steps.iter().all(|step| step.key == watched.key) => {
-                read_only = steps.iter().fold(read_only, with_step);
-                WatchedReply::NextStep
-            }
-            Plan::Barrier(barrier) => match *barrier {
-                BarrierCommand::Script(ScriptCommand::Eval { bucket, read_only: own, .. })
-                    if bucket.as_bytes() == watched.key.bucket() =>
-                {
-                    read_only = combine(read_only, own);
-                    WatchedReply::NextStep
-                }
-                BarrierCommand::Info(report) => WatchedReply::Known(report.finish(&session.server)),
-                BarrierCommand::Rename(..)
-                | BarrierCommand::Derive(_)
-                | BarrierCommand::Scan { .. }
-                | BarrierCommand::Keys(..)
-                | BarrierCommand::DbSize(_)
-                | BarrierCommand::Flush(_)
-                | BarrierCommand::Script(_)
-                | BarrierCommand::Watch(_)
-                | BarrierCommand::Exec(_) => return Err(second_key(session)),
-            },
-            Plan::Steps(..) => return Err(second_key(session)),
-            Plan::PubSub(command) => match *command {
-                PubSubCommand::Publish(message) => WatchedReply::Publish(message),
-                PubSubCommand::FinishScript { .. }
-                | PubSubCommand::Subscribe(..)
-                | PubSubCommand::Unsubscribe(..)
-                | PubSubCommand::Count(_) => {
-                    let reason = "run PUBSUB outside the transaction; nothing was changed";
-                    return Err(unsupported(session, "watch|pubsub", reason));
-                }
-            },
-        };
-        if let WatchedReply::NextStep = reply {
-            commands.push(words);
-        }
-        replies.push(reply);
-    }
-    if commands.is_empty() {
-        // The version is checked together with a step.
-        commands.push(vec![Bytes::from_static(b"ping")]);
-    }
-    let steps = script_steps(session, &watched.key, commands, version, read_only)?;
-    Ok(BarrierCommand::Exec(WatchedBlock { watched, replies, steps }).into())
-}
-
 /// Returns one step for each command. The executor sends them as one script.
-fn script_steps(
+pub(crate) fn script_steps(
     session: &Session,
     key: &Key,
     commands: Vec<Vec<Bytes>>,
@@ -582,6 +573,7 @@ fn script_steps(
         program: Program::Transaction { commands: vec![words], version },
         is_resp3,
         client: session.script_client(),
+        can_lock: false,
     };
     let scripts: Vec<Script> = commands.into_iter().map(script).collect();
     let limit = max_job_bytes(&session.server);
@@ -595,14 +587,14 @@ fn script_steps(
 }
 
 /// Returns the reason that a transaction cannot write, given the reasons of two of its parts.
-const fn combine(one: Option<ReadOnly>, other: Option<ReadOnly>) -> Option<ReadOnly> {
+pub(crate) const fn combine(one: Option<ReadOnly>, other: Option<ReadOnly>) -> Option<ReadOnly> {
     match (one, other) {
         (None, _) | (_, None) => None,
         (Some(ReadOnly::Script), reason) | (reason, _) => reason,
     }
 }
 
-fn with_step(read_only: Option<ReadOnly>, step: &Step) -> Option<ReadOnly> {
+pub(crate) fn with_step(read_only: Option<ReadOnly>, step: &Step) -> Option<ReadOnly> {
     match step.action {
         Action::Read(_) => read_only,
         Action::Write(..) => combine(read_only, step.read_only),
@@ -622,57 +614,6 @@ fn needs_script(steps: &[&Step], max_bytes: usize) -> bool {
                 || earlier.iter().copied().map(Command::size).sum::<usize>() > max_bytes
         }
         Some([]) | None => steps.len() > 1 && steps.iter().any(|step| step.action.command().is_some()),
-    }
-}
-
-impl Executor<'_> {
-    /// Records the current version of a watched key, unless an earlier `WATCH` has done so.
-    pub(crate) async fn watch(&mut self, watched: &WatchedKey) -> Outcome {
-        if watched.version.get().is_none() {
-            let read_at = Instant::now();
-            let found = self.get(&watched.key, Some(&Projection::default())).await;
-            let found = found.map_err(|failed| self.fail(&watched.key, &failed))?;
-            let condition = Precondition {
-                covered_by: Some(found.object.context().clone()),
-                // Expiry creates no version.
-                if_match: found.object.has_value().then(|| vec![ETag::Any]),
-                ..Precondition::default()
-            };
-            watched.version.get_or_init(|| WatchedVersion { context: found.context, condition, read_at });
-        }
-        Ok(Reply::OK)
-    }
-
-    /// Runs a block if its watched key is unchanged, and returns the reply to `EXEC`.
-    pub(crate) async fn exec(&mut self, block: WatchedBlock) -> Outcome {
-        let WatchedBlock { watched, replies, mut steps } = block;
-        if !watched.version.get().is_some_and(|version| version.is_verifiable(Instant::now())) {
-            return Ok(Reply::NullArray);
-        }
-        debug_assert!(!steps.is_empty() && steps.iter().all(|step| step.key == watched.key));
-        self.watched = Some(watched);
-        self.is_guarded = true;
-        self.run_steps(&mut steps).await;
-        // The replies of a transaction that has run are encoded, including its errors.
-        if let Some(failed) = steps.iter().position(|step| !matches!(step.reply, Some(Reply::Encoded(_)))) {
-            return Err(steps.swap_remove(failed).into_reply());
-        }
-        let mut steps = steps.into_iter();
-        let mut array = Vec::with_capacity(replies.len());
-        for reply in replies {
-            match reply {
-                WatchedReply::Known(reply) => array.push(reply),
-                WatchedReply::NextStep => {
-                    let Some(mut step) = steps.next() else { continue };
-                    messages::publish(self.server, self.state, std::mem::take(&mut step.messages)).await;
-                    array.push(step.into_reply());
-                }
-                WatchedReply::Publish(message) => {
-                    array.push(pubsub::send_and_count(self.server, self.state, message).await);
-                }
-            }
-        }
-        Ok(Reply::Array(array))
     }
 }
 
@@ -701,7 +642,12 @@ mod tests {
                 let program = Program::Lua { source: Bytes::new(), keys: Vec::new(), arguments: Vec::new() };
                 script_step(
                     key.clone(),
-                    Script { program, is_resp3: false, client: gramme_object::ScriptClient::default() },
+                    Script {
+                        program,
+                        is_resp3: false,
+                        client: gramme_object::ScriptClient::default(),
+                        can_lock: false,
+                    },
                     read_only,
                 )
             };
@@ -731,6 +677,7 @@ mod tests {
                 program: Program::Transaction { commands: vec![words], version: RequiredVersion::default() },
                 is_resp3: false,
                 client: gramme_object::ScriptClient::default(),
+                can_lock: false,
             };
             Ok(commands.into_iter().map(|words| script_step(key.clone(), script(words), read_only)).collect())
         };
@@ -898,7 +845,7 @@ mod tests {
             step.reply = Some(nth.into());
         }
         assert_eq!(transaction.first_groups().count(), 0);
-        let calls = transaction.into_calls();
+        let (_, calls) = transaction.into_calls().expect("the block has run");
         let replies = calls.iter().flat_map(|call| call.plan.steps()).flat_map(|step| step.reply.clone());
         assert_eq!(replies.collect::<Vec<_>>(), [3, 0, 1, 2, 4].map(Reply::Integer));
     }
@@ -911,18 +858,6 @@ mod tests {
         for block in ["Ra Ua", "Oa Ua", "Ua Oa"] {
             assert_eq!(reasons(block), [Some(ReadOnly::User); 2], "{block}");
         }
-    }
-
-    #[test]
-    fn only_watch_of_absent_key_expires_before_tombstone_gc() {
-        let read_at = Instant::now();
-        let is_verifiable = |if_match, seconds| {
-            let condition = Precondition { if_match, ..Precondition::default() };
-            let version = WatchedVersion { context: Bytes::new(), condition, read_at };
-            version.is_verifiable(read_at + Duration::from_secs(seconds))
-        };
-        assert!(is_verifiable(None, 20) && !is_verifiable(None, 21));
-        assert!(is_verifiable(Some(vec![ETag::Any]), 3_600));
     }
 
     #[test]

@@ -5,6 +5,7 @@
 
 use std::ops::AddAssign;
 
+use gramme_api::LockPurpose;
 use gramme_pubsub::Message;
 use gramme_resp::{Reply, Version};
 
@@ -70,7 +71,7 @@ pub(crate) struct Unit {
 pub(crate) enum Work {
     Command(Plan),
     Transaction(Transaction),
-    /// An `EXEC` after `WATCH`, whose whole block has one plan.
+    /// An `EXEC` after `WATCH` that uses no other key, and whose whole block has one plan.
     Watched(Plan, Box<BlockEffects>),
 }
 
@@ -136,15 +137,16 @@ impl Unit {
         }
     }
 
-    /// Returns `true` if the unit may write a strict key and has other requests, on whose outcome that write depends.
-    /// All its steps then run after the rest of its batch.
+    /// Returns `true` if all steps of the unit run after the rest of its batch. That is necessary if it takes its own locks, or if
+    /// it may write a strict key and has other requests, on whose outcome that write depends.
     pub(crate) fn runs_alone(&self) -> bool {
         match &self.work {
             Work::Command(plan) | Work::Watched(plan, _) => {
                 plan.steps().len() > 1 && plan.steps().iter().any(Step::is_strict_write)
             }
             Work::Transaction(transaction) => {
-                transaction.requests() > 1 && transaction.may_write_strict_key()
+                transaction.has_own_locks()
+                    || transaction.requests() > 1 && transaction.steps().any(Step::is_strict_write)
             }
         }
     }
@@ -156,7 +158,35 @@ impl Unit {
 
     /// Returns `true` if a step or a barrier has not run.
     pub(crate) fn is_pending(&self) -> bool {
-        self.barrier().is_some() || self.sum_steps(|step| usize::from(step.is_pending())) > 0
+        matches!(&self.work, Work::Transaction(transaction) if transaction.has_own_locks())
+            || self.barrier().is_some()
+            || self.sum_steps(|step| usize::from(step.is_pending())) > 0
+    }
+
+    pub(crate) fn may_write(&self) -> bool {
+        self.sum_steps(|step| usize::from(step.may_write())) > 0
+    }
+
+    /// Returns `true` if the unit must be atomic across keys, even in a database with `ordering=relaxed`.
+    pub(crate) fn writes_several_keys(&self) -> bool {
+        let requests = match &self.work {
+            Work::Command(plan) | Work::Watched(plan, _) => plan.steps().len(),
+            Work::Transaction(transaction) => transaction.requests(),
+        };
+        requests > 1 && self.may_write()
+    }
+
+    /// Makes all steps pending again. The unit must only read.
+    pub(crate) fn drop_replies(&mut self) {
+        let drop_reply = |step: &mut Step| {
+            step.reply = None;
+            step.messages.clear();
+        };
+        match &mut self.work {
+            Work::Command(Plan::Steps(steps, _)) => steps.iter_mut().for_each(drop_reply),
+            Work::Command(_) | Work::Watched(..) => {}
+            Work::Transaction(transaction) => transaction.steps_mut().for_each(drop_reply),
+        }
     }
 
     /// Returns `true` if no later command may be planned until this unit has run.
@@ -197,9 +227,11 @@ impl Unit {
 
     /// Runs the pending steps and the barriers.
     pub(crate) async fn run(&mut self, executor: &mut Executor<'_>, client: &mut ClientInput<'_>) {
-        let mut groups = Vec::new();
-        self.lend_steps(&mut groups);
-        executor.run_groups(groups, false).await;
+        if let Work::Command(Plan::Steps(..)) = self.work {
+            let mut groups = Vec::new();
+            self.lend_steps(&mut groups);
+            executor.run_in_order(groups, LockPurpose::Block, false).await;
+        }
         match &mut self.work {
             Work::Command(plan) | Work::Watched(plan, _) => executor.run_barrier(plan, client).await,
             Work::Transaction(transaction) => transaction.run(executor, client).await,

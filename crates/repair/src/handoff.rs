@@ -422,6 +422,7 @@ impl HintedHandoff {
             | ReplicaStatus::StaleEpoch
             | ReplicaStatus::NotOwner
             | ReplicaStatus::HintsFull
+            | ReplicaStatus::Busy
             | ReplicaStatus::Failed => DeliveryResult::Failed,
         };
         self.on_outcome(local, id, outcome);

@@ -209,6 +209,7 @@ impl Cluster {
                 | Effect::ReadIndex { .. }
                 | Effect::RunScripts(_)
                 | Effect::SetTimer(_)
+                | Effect::ProbeLink(_)
                 | Effect::Addresses { .. }
                 | Effect::StrictKeys(_)
                 | Effect::Users(_) => {}

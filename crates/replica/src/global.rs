@@ -294,6 +294,8 @@ impl GlobalStep<'_> {
             | Input::ScriptsFinished(_)
             | Input::CancelWatch(_)
             | Input::Flush
+            | Input::LinkProbed { .. }
+            | Input::PeerSilent { .. }
             | Input::CommitFailed
             | Input::Timer => debug_panic!("shard input reached a global step"),
         }
@@ -395,11 +397,7 @@ impl GlobalStep<'_> {
                 cx.reply(request_id, Response::Ring { layout: Box::new(layout), addresses });
             }
             ClientRequest::PauseTransfers(is_paused) => {
-                // A node that has started alone may run on an old copy, with admins that were since removed.
-                if self.cluster.clock.has_samples() {
-                    self.pause_transfers(is_paused);
-                }
-                self.on_client(request_id, ClientRequest::Transfers);
+                self.on_pause_request(request_id, is_paused);
             }
             ClientRequest::Transfers => transfers.on_client_request(&mut shard.context(cluster), request_id),
             ClientRequest::EstimateDataLoss(lost) => self.estimate_data_loss(request_id, &lost),
@@ -413,6 +411,8 @@ impl GlobalStep<'_> {
                 self.shard.cx.reply(request_id, Response::Status(Box::new(status)));
             }
             ClientRequest::Get(_)
+            | ClientRequest::Lock(_)
+            | ClientRequest::Unlock(_)
             | ClientRequest::Put(_)
             | ClientRequest::ListKeys(_)
             | ClientRequest::IndexQuery(_)
@@ -424,6 +424,14 @@ impl GlobalStep<'_> {
                 debug_panic!("shard request reached a global step");
             }
         }
+    }
+
+    fn on_pause_request(&mut self, request_id: ClientRequestId, is_paused: bool) {
+        // A node that has started alone may run on an old copy, with admins that were since removed.
+        if self.cluster.clock.has_samples() {
+            self.pause_transfers(is_paused);
+        }
+        self.on_client(request_id, ClientRequest::Transfers);
     }
 
     /// Dispatches a peer message, which may come from this node itself, to the component that handles it.

@@ -106,6 +106,8 @@ impl Replica {
             _ if self.shard_bits == 0 => 0,
             ClientRequest::Get(get) => for_key(&get.key),
             ClientRequest::Put(put) => for_key(&put.key),
+            ClientRequest::Lock(lock) => lock.keys.first().map_or(0, |(key, _)| for_key(key)),
+            ClientRequest::Unlock(unlock) => RequestId(unlock.set).shard(self.shard_bits),
             ClientRequest::Range(page) => for_key(&page.prefix),
             ClientRequest::Watch(watch) => for_key(&watch.key),
             ClientRequest::Explain { key, .. } => for_key(key),

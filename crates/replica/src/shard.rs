@@ -105,6 +105,14 @@ impl Shard {
                     if busy { ReplicaError::Overloaded } else { ReplicaError::Down },
                 );
             }
+            Input::LinkProbed { peer, packets, round_trip_us } => {
+                let local = &mut ShardContext { cx, cluster, store: &mut self.store };
+                self.coordinator.on_link_probed(local, peer, packets, round_trip_us);
+            }
+            Input::PeerSilent { peer, packets } => {
+                let local = &mut ShardContext { cx, cluster, store: &mut self.store };
+                self.coordinator.on_peer_silent(local, peer, packets);
+            }
             Input::Loaded { load, result } => self.store.on_loaded(cx, load, result),
             Input::Scanned { scan, result } => self.store.on_scanned(cx, scan, result),
             Input::IndexRead { read, result } => self.context(cluster).on_index_read(read, result),
@@ -163,6 +171,9 @@ impl Shard {
             } else if let Some((request_id, response)) = self.cx.captured_replies.pop_front() {
                 let Self { cx, store, coordinator, .. } = self;
                 coordinator.on_captured_reply(&mut ShardContext { cx, cluster, store }, request_id, response);
+            } else if self.coordinator.has_released_keys() {
+                let Self { cx, store, coordinator, .. } = self;
+                coordinator.continue_released_keys(&mut ShardContext { cx, cluster, store });
             } else {
                 break;
             }
@@ -200,6 +211,8 @@ impl Shard {
         match request {
             ClientRequest::Get(get) => coordinator.start_client_get(local, request_id, get),
             ClientRequest::Put(put) => coordinator.start_client_put(local, request_id, *put),
+            ClientRequest::Lock(lock) => coordinator.start_lock(local, request_id, lock),
+            ClientRequest::Unlock(unlock) => coordinator.unlock(local, request_id, &unlock),
             ClientRequest::Range(page) => coordinator.start_range(local, request_id, *page),
             ClientRequest::Watch(watch) => coordinator.start_watch(local, request_id, *watch),
             ClientRequest::ListKeys(keys) => coordinator.start_list(local, request_id, keys),
@@ -296,6 +309,7 @@ impl Shard {
     }
 
     /// Dispatches a peer message, which may come from this node itself, to the component that handles it.
+    #[expect(clippy::too_many_lines, reason = "one arm for each type of message")]
     pub(crate) fn handle(
         &mut self,
         cluster: &ClusterState,
@@ -310,9 +324,15 @@ impl Shard {
         let Self { cx, store, coordinator, handoff, anti_entropy, cleanup, .. } = self;
         let local = &mut ShardContext { cx, cluster, store };
         match message {
-            PeerMessage::Read(read) => local.on_read(from, id, read),
+            PeerMessage::Read(read) => {
+                local.on_read(from, id, read, |local, key| coordinator.is_busy(local, from, key));
+            }
+            PeerMessage::Lock(request) => coordinator.on_lock(local, from, request),
+            PeerMessage::LockReply(reply) => coordinator.on_lock_reply(local, reply),
             PeerMessage::ReadReply(reply) => coordinator.on_read_reply(local, from, id, reply),
-            PeerMessage::ReadDigests(request) => local.on_read_digests(from, id, request),
+            PeerMessage::ReadDigests(request) => {
+                local.on_read_digests(from, id, request, |local, key| coordinator.is_busy(local, from, key));
+            }
             PeerMessage::ReadDigestsReply(reply) => coordinator.on_digests_reply(local, from, id, &reply),
             PeerMessage::Watch(watched) => local.store.register_watch(local.cx, from, KeyHash(watched.hash)),
             PeerMessage::Changed(watched) => coordinator.on_changed(local, KeyHash(watched.hash)),
@@ -606,6 +626,9 @@ impl Shard {
             Timer::Probe => self.probes.on_timer(cx),
             Timer::Degraded => coordinator.on_degraded_timer(local),
             Timer::Hedge => coordinator.on_hedge_timer(local),
+            Timer::Silence => coordinator.on_silence_timer(local),
+            Timer::Lock(id) => coordinator.on_lock_deadline(local, id),
+            Timer::LockRetry(id) => coordinator.on_lock_retry(local, id),
             Timer::GetValue(id) => coordinator.on_get_value_timeout(local, id),
             Timer::GetRetry(id) => coordinator.on_get_retry(local, id),
             Timer::Get(id) => coordinator.on_get_deadline(local, id),

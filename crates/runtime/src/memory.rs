@@ -52,6 +52,8 @@ pub struct MemoryBudget {
     pub script_heap: u64,
     /// The maximum number of threads for short scripts. One more thread runs the long scripts.
     pub fast_script_threads: u64,
+    /// The maximum number of threads for scripts on several keys. Each gets half of `script_heap`.
+    pub blocking_script_threads: u64,
 }
 
 impl MemoryBudget {
@@ -84,7 +86,7 @@ impl MemoryBudget {
         let cache_share = scale(2, 32) * MIB + surplus / 4 + (connection_share - connections);
         Self {
             client_requests: scale(16, 256) * MIB,
-            buffer: scale(8, 128) * MIB,
+            buffer: scale(6, 128) * MIB,
             // With a smaller minimum, the largest objects would always be rejected.
             in_flight: scale(64, 256) * MIB,
             staged: scale(4, 64) * MIB,
@@ -93,9 +95,9 @@ impl MemoryBudget {
             // A miss here usually costs only a read from the operating system's cache.
             engine_cache: scale(4, 64) * MIB + surplus / 32,
             connections,
-            native_clients: scale(4, 256) * MIB,
+            native_clients: scale(4, 244) * MIB,
             // This keeps growing, so that a large machine has full-size queues for more peers.
-            peers: scale(16, 384) * MIB + surplus / 4,
+            peers: scale(16, 360) * MIB + surplus / 4,
             watches: scale(2, 64) * MIB,
             deferred: scale(2, 64) * MIB,
             pubsub: scale(8, 128) * MIB,
@@ -103,6 +105,7 @@ impl MemoryBudget {
             script_sources: scale(1, 16) * MIB,
             script_heap: scale(8, 32) * MIB,
             fast_script_threads: scale(1, 4),
+            blocking_script_threads: scale(1, 4),
         }
     }
 
@@ -224,6 +227,7 @@ mod tests {
                 script_sources,
                 script_heap,
                 fast_script_threads,
+                blocking_script_threads,
             } = budget;
             let max_value = budget.max_value_bytes();
             let parts = [
@@ -243,6 +247,7 @@ mod tests {
                 script_values + script_sources,
                 // A running script also holds its replies.
                 (fast_script_threads + 1) * (script_heap + max_value + 8 * MIB),
+                blocking_script_threads * script_heap / 2,
             ];
             assert!(parts.iter().sum::<u64>() < available, "{parts:?} exceeds {available}");
             assert!(max_value >= DEFAULT_MAX_VALUE_BYTES as u64 && in_flight > MAX_STORED_OBJECT_BYTES);

@@ -36,15 +36,28 @@ pub const MAX_ACTORS_PER_ROUND: usize = 256;
 
 impl ShardContext<'_> {
     /// Handles a coordinator's read of a key or key range. A fallback reads from its hints.
-    pub fn on_read(&mut self, from: NodeId, id: RequestId, read: Read) {
+    ///
+    /// An ordered read is rejected if its key `is_busy`.
+    pub fn on_read(
+        &mut self,
+        from: NodeId,
+        id: RequestId,
+        read: Read,
+        is_busy: impl Fn(&Self, &HashedKey) -> bool,
+    ) {
         let Read { header, key, omit_above_bytes, extras } = read;
         let reply_to = ReplyTo { node: from, id };
         let hashed_key = self.cluster.map.hash_key(key);
-        let admitted =
-            self.admit(&header, &hashed_key).and_then(|()| match self.store.is_overloaded(self.cx) {
-                true => Err(ReplicaStatus::Overloaded),
-                false => Ok(()),
-            });
+        let is_ordered = extras.as_ref().is_some_and(|extras| extras.is_ordered);
+        let admitted = self.admit(&header, &hashed_key).and_then(|()| {
+            if self.store.is_overloaded(self.cx) {
+                Err(ReplicaStatus::Overloaded)
+            } else if is_ordered && is_busy(self, &hashed_key) {
+                Err(ReplicaStatus::Busy)
+            } else {
+                Ok(())
+            }
+        });
         match (admitted, extras.as_ref().and_then(|extras| extras.key_range.clone())) {
             (Ok(()), Some(key_range)) => self.on_range_read(reply_to, header, hashed_key, key_range),
             (Ok(()), None) => {
@@ -61,19 +74,33 @@ impl ShardContext<'_> {
     }
 
     /// Reports the Merkle leaf digests that a coordinator requests from this shard, and passes the rest of the request
-    /// on to the next shard.
-    pub fn on_read_digests(&mut self, from: NodeId, id: RequestId, request: ReadDigests) {
-        let ReadDigests { layout, offset, mut hashes } = request;
+    /// on to the next shard. An ordered key that `is_busy` gets no digest.
+    pub fn on_read_digests(
+        &mut self,
+        from: NodeId,
+        id: RequestId,
+        request: ReadDigests,
+        is_busy: impl Fn(&Self, &HashedKey) -> bool,
+    ) {
+        let ReadDigests { layout, offset, mut hashes, ordered_keys } = request;
         let (first, last) = self.cx.shard_range.range();
         let is_same_layout = layout == self.cluster.map.layout().id();
-        let own = hashes.iter().take_while(|hash| (first..=last).contains(hash));
-        let digests: Vec<_> = own
-            .map(|hash| self.store.eligible_leaf_digest(KeyHash(*hash)).filter(|_| is_same_layout))
-            .collect();
+        let mut ordered_keys = ordered_keys.into_iter();
+        let digest = |hash: &u64| {
+            let hash = KeyHash(*hash);
+            let partition = self.cluster.map.layout().partition_of(hash);
+            let ordered = ordered_keys.next().flatten();
+            let ordered = ordered.map(|key| HashedKey { namespace: Namespace::Data, partition, hash, key });
+            let is_usable = is_same_layout && !ordered.is_some_and(|hashed_key| is_busy(self, &hashed_key));
+            self.store.eligible_leaf_digest(hash).filter(|_| is_usable)
+        };
+        let digests: Vec<_> =
+            hashes.iter().take_while(|hash| (first..=last).contains(hash)).map(digest).collect();
         if digests.len() < hashes.len() {
             let offset = offset.saturating_add(digests.len() as u32);
             let hashes = hashes.split_off(digests.len());
-            let message = PeerMessage::ReadDigests(ReadDigests { layout, offset, hashes });
+            let ordered_keys = ordered_keys.collect();
+            let message = PeerMessage::ReadDigests(ReadDigests { layout, offset, hashes, ordered_keys });
             let shard = shard_for(self.cx.shard_range.depth, id, &message);
             self.cx.forward_to_shard(shard, Input::Message { from, id, message });
         }
@@ -279,7 +306,11 @@ impl ShardContext<'_> {
         }
         let status = status_if_eligible(self.store, hashed_key.partition, ReplicaStatus::DoneSynced);
         let header = reply_header(self.cluster, self.store, hashed_key.partition, status);
-        let ObjectSnapshot { object, stored, extras } = snapshot;
+        let ObjectSnapshot { object, stored, mut extras } = snapshot;
+        if request.is_some_and(|request| request.is_ordered) {
+            let unchanged_us = self.cx.now.monotonic.since(self.store.unchanged_since(hashed_key.hash));
+            extras.get_or_insert_default().unchanged_us = unchanged_us;
+        }
         let reply = match partial {
             Some(partial) => {
                 self.cx.stats.values_omitted += partial.missing().len() as u64;

@@ -1,6 +1,6 @@
 //! The context in which a shard handles a request, and helpers that build request and reply headers.
 
-use gramme_api::{BucketDurability, GetResult};
+use gramme_api::{BucketDurability, GetResult, Validity};
 use gramme_base::planted;
 use gramme_cluster::ClusterState;
 use gramme_object::{ConflictResolution, Key, ReadObject};
@@ -22,7 +22,7 @@ pub struct ShardContext<'a> {
 
 impl ShardContext<'_> {
     /// Builds the client-visible result of a get from the merged object and the number of `owners` that
-    /// responded.
+    /// responded. It includes the values that had not expired `age_us` microseconds ago.
     #[inline]
     pub fn get_result(
         &self,
@@ -30,11 +30,13 @@ impl ShardContext<'_> {
         object: ReadObject,
         allow_mult: bool,
         owners: u8,
+        age_us: u64,
     ) -> Result<GetResult, GetError> {
-        let object = object
-            .visible(ConflictResolution::for_key(key, allow_mult), self.cluster.clock.time(self.cx.now))
-            .ok_or(GetError::ClockSkew)?;
-        Ok(GetResult { context: self.cx.config.signing_keys.sign(key, object.context()), object, owners })
+        let time = self.cluster.clock.time(self.cx.now).earlier_by(age_us / 1_000);
+        let object =
+            object.visible(ConflictResolution::for_key(key, allow_mult), time).ok_or(GetError::ClockSkew)?;
+        let context = self.cx.config.signing_keys.sign(key, object.context());
+        Ok(GetResult { context, object, owners, validity: Validity::Unordered })
     }
 
     /// Returns `true` if this node can be a fallback for `partition`: it is a member, not an owner, and not
@@ -185,7 +187,7 @@ pub const fn to_replica_error(status: ReplicaStatus) -> Option<ReplicaError> {
     Some(match status {
         ReplicaStatus::DoneSynced | ReplicaStatus::DoneBuffered | ReplicaStatus::Superseded => return None,
         ReplicaStatus::ActorRetired | ReplicaStatus::Rejected => ReplicaError::Rejected,
-        ReplicaStatus::Overloaded => ReplicaError::Overloaded,
+        ReplicaStatus::Overloaded | ReplicaStatus::Busy => ReplicaError::Overloaded,
         ReplicaStatus::Recovering => ReplicaError::Recovering,
         ReplicaStatus::Unverified => ReplicaError::Unverified,
         ReplicaStatus::DiskFull => ReplicaError::DiskFull,

@@ -113,9 +113,11 @@ pub(crate) const fn timeout_of(request: &ClientRequest) -> u32 {
         | ClientRequest::ExportRange { timeout_ms, .. }
         | ClientRequest::SetProperties { timeout_ms, .. } => *timeout_ms,
         ClientRequest::Put(put) => put.options.timeout_ms,
+        ClientRequest::Lock(lock) => lock.timeout_ms,
         // Layout decisions have a fixed timeout.
         ClientRequest::Plan(_) => 10_000,
         ClientRequest::Properties(_)
+        | ClientRequest::Unlock(_)
         | ClientRequest::Status
         | ClientRequest::RecoveryStatus
         | ClientRequest::AcceptDataLoss
@@ -505,6 +507,7 @@ pub(crate) fn protocol_violation(
 ) -> Option<String> {
     if let (ClientRequest::Put(put), Response::Put(Ok(stored))) = (request, response)
         && !is_unwritten(stored)
+        && !(put.order.uses_copy() && stored.context.is_empty())
         // A batch that creates a strict key and deletes it again writes nothing, whatever its replies are.
         && !(put.key.is_strict() && stored.context.is_empty())
     {
@@ -562,7 +565,9 @@ pub(crate) fn protocol_violation(
             None
         }
         (ClientRequest::Put(_), Response::Put(result)) => result.as_ref().err().map(PutError::retry_class),
+        (ClientRequest::Lock(_), Response::Lock(result)) => result.as_ref().err().map(PutError::retry_class),
         (ClientRequest::SetProperties { .. }, Response::SetProperties(_))
+        | (ClientRequest::Unlock(_), Response::Accepted)
         // A query is invalid if its index has been replaced.
         | (ClientRequest::IndexQuery(_), Response::IndexQuery(_))
         | (ClientRequest::Properties(_), Response::Properties(_))

@@ -32,7 +32,12 @@ impl Routine {
     /// Returns the command that runs this routine as a script.
     pub(crate) fn to_command(&self) -> Command {
         let program = Program::Lua { source: Codec::to_bytes(self), keys: Vec::new(), arguments: Vec::new() };
-        Command::Script(Script { program, is_resp3: false, client: gramme_object::ScriptClient::default() })
+        Command::Script(Script {
+            program,
+            is_resp3: false,
+            client: gramme_object::ScriptClient::default(),
+            can_lock: false,
+        })
     }
 
     fn run(&self, write: &mut CrdtWrite) -> Replies {

@@ -6,7 +6,7 @@ use gramme_base::plant::{Bug, plant};
 use gramme_sim::check::Invariant;
 use gramme_sim::{
     Settings, check_premature_drop, check_premature_transfer, check_restored_value, check_scripted_histories,
-    run_and_check_all,
+    check_transactions, run_and_check_all,
 };
 
 /// The planted CRDT bugs that random runs must detect, even if a scripted history also does.
@@ -47,6 +47,15 @@ pub(crate) fn run(seeds: u64, operations: u64, only: &str) -> ExitCode {
         };
         if is_caught_by_script {
             println!("|{} | none | a scripted history |", bug.description());
+            continue;
+        }
+        let finds_in_transactions = |seed: &u64| {
+            std::panic::catch_unwind(|| check_transactions(*seed)).map_or(true, |found| !found.is_empty())
+        };
+        if bug.description().contains("transactions:")
+            && let Some(seed) = (1..=seeds).find(finds_in_transactions)
+        {
+            println!("|{} | {seed} | the check of transactions |", bug.description());
             continue;
         }
         let can_matter =

@@ -396,14 +396,18 @@ fn queued_put_times_out_as_not_started() {
 /// A forwarded put that waits in a paused owner does not undo the put or delete that its client sends next.
 #[test]
 fn late_forwarded_put_does_not_undo_next_write() {
-    for new in [Scenario::crdts, Scenario::last_write_wins] {
+    for is_redis in [true, false] {
         for next in [Some(2), None] {
-            let mut cluster = new(5);
+            let mut cluster = if is_redis { Scenario::crdts(5) } else { Scenario::last_write_wins(5) };
             let (owners, others) = cluster.owners_and_others();
             cluster.pause(owners[0], 4_000_000);
             let late = cluster.put(others[0], "key", b"", 1);
             let result = cluster.wait_for_replies(late);
-            assert!(matches!(result, Some(Err(PutError::OutcomeUnknown(_)))), "{result:?}");
+            // A plain `SET` is repeated at another owner.
+            match is_redis {
+                true => assert!(matches!(result, Some(Ok(_))), "{result:?}"),
+                false => assert!(matches!(result, Some(Err(PutError::OutcomeUnknown(_)))), "{result:?}"),
+            }
             // Wait until the owner counts as down, so that the next write goes to another one.
             cluster.wait(2_100_000);
             let write = match next {

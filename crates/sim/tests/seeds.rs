@@ -94,6 +94,16 @@ fn mostly_strict_seeds_violate_no_invariant() {
     assert_strict_keys_checked(&stats);
 }
 
+#[test]
+#[ignore = "slow; run by `cargo xtask test --full`"]
+fn transactions_of_regression_seeds_violate_no_invariant() {
+    // In seed 260, the planned stop of one coordinator once ended the locks at another. In seed 333, the value that a read fetched
+    // later was taken for unchanged.
+    for seed in [260, 333] {
+        assert_eq!(gramme_sim::check_transactions(seed), [], "seed {seed}");
+    }
+}
+
 fn assert_strict_keys_checked(stats: &RecoveryStats) {
     assert!(stats.strict_linearized > 5_000, "too few strict operations were checked: {stats}");
     assert!(

@@ -97,6 +97,10 @@ pub enum Input {
     /// The connection to the given peer was lost. Pending requests to the peer may or may not have been
     /// executed.
     PeerDown(NodeId),
+    /// The answer to [`Effect::ProbeLink`]: a counter that changes with each packet from `peer`, and the link's usual delay.
+    LinkProbed { peer: NodeId, packets: u64, round_trip_us: u64 },
+    /// Another shard has found that the counter of [`Input::LinkProbed`] stays at `packets`.
+    PeerSilent { peer: NodeId, packets: u64 },
     /// A row read that was requested by [`Effect::Load`] has finished.
     Loaded {
         load: u64,
@@ -267,6 +271,9 @@ pub enum Effect {
         ttl_us: u64,
         message: PeerMessage,
     },
+    /// Send a packet that the peer's transport acknowledges however busy the peer is, and report [`Input::LinkProbed`] at once.
+    /// Without a connection, do nothing.
+    ProbeLink(NodeId),
     /// Send a response to a client.
     Reply { request_id: ClientRequestId, response: Response },
     /// Read a row, as of the last committed batch.

@@ -122,6 +122,9 @@ pub fn shard_for(bits: u8, id: RequestId, message: &PeerMessage) -> usize {
     if let PeerMessage::ReadDigests(request) = message {
         return request.hashes.first().map_or(0, of_hash);
     }
+    if let PeerMessage::Lock(request) = message {
+        return request.keys.first().map_or(0, |locked| of_hash(&locked.hash));
+    }
     match message.request_header() {
         Some(header) => shard_of(header.partition, bits),
         // Any shard can scan an index. This one is the sender's own if the node sent the request to itself.

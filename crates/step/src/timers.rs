@@ -48,6 +48,12 @@ pub enum Timer {
     Provisional,
     /// Send the gets whose replies are late to the replicas that they have not queried yet.
     Hedge,
+    /// Check whether the peers for which requests and locks are waiting still send packets.
+    Silence,
+    /// The deadline of a client's request for locks.
+    Lock(RequestId),
+    /// A timer that tries again to lock a set of keys, after one of them has changed its coordinator.
+    LockRetry(RequestId),
     Get(RequestId),
     /// A timer that retries a get whose result did not yet include the writes that the client's session had
     /// already seen.
@@ -78,6 +84,8 @@ impl Timer {
             Self::Get(_)
             | Self::GetRetry(_)
             | Self::GetValue(_)
+            | Self::Lock(_)
+            | Self::LockRetry(_)
             | Self::Watch(_)
             | Self::Put(_)
             | Self::PutBatch(_)
@@ -106,6 +114,7 @@ impl Timer {
             | Self::Handoff
             | Self::VerifyDeadline
             | Self::Provisional
+            | Self::Silence
             | Self::Hedge => false,
         }
     }
@@ -115,6 +124,7 @@ impl Timer {
     pub const fn ends_with_request(&self) -> bool {
         match self {
             Self::Get(_)
+            | Self::Lock(_)
             | Self::Watch(_)
             | Self::Put(_)
             | Self::List(_)
@@ -123,6 +133,8 @@ impl Timer {
             | Self::Export(_) => true,
             Self::Heartbeat
             | Self::Gossip
+            | Self::Silence
+            | Self::LockRetry(_)
             | Self::Coordination
             | Self::Probe
             | Self::Degraded

@@ -421,6 +421,18 @@ impl Connection {
         self.inner.started_at + ping_sent_at > since
     }
 
+    /// Sends a ping, and returns the number of datagrams that have arrived so far, and the smoothed round-trip time.
+    ///
+    /// The peer's QUIC endpoint acknowledges the ping even if its application is busy, so the number grows while the peer runs.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn probe(&self) -> (u64, Duration) {
+        // If the send buffer is full, its other frames are acknowledged instead.
+        let _ = self.send_buffer(Priority::Control).push(&Frame::control(Kind::Ping, self.elapsed_ms()));
+        let stats = self.inner.quic.stats();
+        (stats.udp_rx.datagrams, stats.path.rtt)
+    }
+
     /// Records whether an RPC is waiting for a reply on this connection, in which case liveness checks keep
     /// pinging the peer.
     ///

@@ -6,6 +6,7 @@ mod exchange;
 mod header;
 mod index;
 mod latency;
+mod lock;
 mod pubsub;
 mod read_reply;
 mod strict;
@@ -13,7 +14,7 @@ mod strict;
 use bytes::Bytes;
 use gramme_base::ClusterVersion;
 use gramme_object::{
-    Excerpt, Key, MessageObject, MessageView, Mutation, Projection, Rank, Replies, Timestamp,
+    CopyView, Excerpt, Flow, Key, MessageObject, MessageView, Mutation, Projection, Rank, Replies, Timestamp,
     UnpreparedObject,
 };
 use gramme_quorum::{GetOptions, PutError, PutOptions, Receipt, ReplicaPosition};
@@ -34,6 +35,9 @@ pub use header::{
 };
 pub use index::{BuildState, IndexProgress, IndexSize, ScanIndex, ScanIndexReply};
 pub use latency::{Degradation, LatencyReport, Probe, SlowLink};
+pub use lock::{
+    Lock, LockAction, LockId, LockMode, LockOutcome, LockReply, LockTicket, LockedKey, LockedStep, PutOrder,
+};
 pub use pubsub::{
     AckStatus, ChannelMessage, CountSubscribers, CountSubscribersReply, Fragment, Position, Publish,
     StreamAck, StreamEvent, SubscriptionFilter, SubscriptionKind,
@@ -76,6 +80,9 @@ messages! {
         /// The part of a collection that the client needs. The replica may send an excerpt in place of its large
         /// values, even if `omit_above_bytes` is 0.
         pub projection: Option<Projection>,
+        ;
+        /// Whether the sender takes the recipient for the key's coordinator, which may reply with [`ReplicaStatus::Busy`].
+        pub is_ordered: bool => SECOND,
     }
 
     /// A request for the digests of the Merkle leaves that contain some keys, with which a coordinator confirms that its
@@ -87,13 +94,17 @@ messages! {
         pub offset: u32,
         /// The hashes of the keys, in ascending order.
         pub hashes: Vec<u64>,
+        ;
+        /// For each hash, the key if the sender takes the recipient for its coordinator. It may be shorter than `hashes`.
+        pub ordered_keys: Vec<Option<Key>> => SECOND,
     }
 
     /// One shard's reply to [`ReadDigests`].
     pub struct ReadDigestsReply {
         /// The index of the first hash that this reply answers.
         pub offset: u32,
-        /// The digest of each leaf, or `None` unless the sender's replica counts toward quorums.
+        /// The digest of each leaf, or `None` if the sender's replica does not count toward quorums, or the key is
+        /// [busy](ReplicaStatus::Busy).
         pub digests: Vec<Option<u128>>,
     }
 
@@ -134,6 +145,9 @@ messages! {
         /// The part of the collection that the read's projection selects, taken from the versions in this reply and in
         /// [`ReadExtras::merged`].
         pub excerpt: Option<Excerpt>,
+        ;
+        /// In the reply to an ordered read, a time for which the key has not changed, in microseconds.
+        pub unchanged_us: u64 => SECOND,
     }
 
     /// The hash of a watched key or key group.
@@ -195,6 +209,10 @@ messages! {
         pub options: PutOptions,
         /// The options for reading the current value, if the mutation depends on it.
         pub read_options: GetOptions,
+        ;
+        pub order: PutOrder => SECOND,
+        /// The latest timestamp that the write may get. Its sender can then repeat it elsewhere with a later one.
+        pub timestamp_limit: Option<Timestamp> => SECOND,
     }
 
     /// A request that forwards a put to an owner of the key, which then coordinates it.
@@ -236,6 +254,11 @@ messages! {
         pub replies: Replies,
         /// The fencing token of a strict key after the put, if the key has a version.
         pub token: Option<Rank>,
+        ;
+        /// The result of [`LockedStep::Read`].
+        pub copy: Option<Box<CopyView>> => SECOND,
+        /// The effect of all commands that have run on a private copy.
+        pub flow: Flow => SECOND,
     }
 
     /// The reply to [`Forward`].
@@ -472,6 +495,14 @@ pub struct SignedPosition {
 
 gramme_base::structs! { SignedPosition { log_position: LogPosition, boot: u64, mac: u64 } }
 
+impl Put {
+    /// Creates a put without a lock.
+    #[must_use]
+    pub const fn new(key: Key, mutation: Mutation, options: PutOptions, read_options: GetOptions) -> Self {
+        Self { key, mutation, options, read_options, order: PutOrder::Queued, timestamp_limit: None }
+    }
+}
+
 impl KeyRange {
     /// Compares two keys in the iteration order of this range.
     #[must_use]
@@ -530,6 +561,8 @@ message_enum! {
         ScanIndexReply(ScanIndexReply) = 45,
         Probe(Probe) = 46,
         CatchingUp(CatchingUp) = 47,
+        Lock(Lock) = 48,
+        LockReply(LockReply) = 49,
     }
 }
 
@@ -584,12 +617,14 @@ impl PeerMessage {
             Self::ListKeys(request) => (Foreground, ReplicaRequest(&request.header)),
             Self::ListKeysReply(reply) => (Foreground, ReplicaReply(&reply.header)),
             Self::ReadDigests(_)
+            | Self::Lock(_)
             | Self::ScanIndex(_)
             | Self::Properties(_)
             | Self::Watch(_)
             | Self::Changed(_)
             | Self::Probe(_) => (Foreground, Request),
             Self::ReadDigestsReply(_)
+            | Self::LockReply(_)
             | Self::ScanIndexReply(_)
             | Self::PropertiesReply(_)
             | Self::Unsupported(_) => (Foreground, Reply),
@@ -632,8 +667,11 @@ impl PeerMessage {
                 return if has_members { mutation.size() } else { 0 };
             }
             Self::ForwardReply(reply) => {
-                let view = reply.outcome.as_ref().ok().and_then(|output| output.object.as_ref());
-                return view.map_or(0, MessageView::deferred_bytes);
+                let Ok(output) = &reply.outcome else { return 0 };
+                if let Some(view) = &output.object {
+                    return view.deferred_bytes();
+                }
+                output.copy.as_deref().map(CopyView::object)
             }
             _ => None,
         };
@@ -655,8 +693,11 @@ impl PeerMessage {
                 return reply.objects.iter_mut().map(|(_, object)| object.as_unprepared()).collect();
             }
             Self::ForwardReply(reply) => {
-                let view = reply.outcome.as_mut().ok().and_then(|output| output.object.as_mut());
-                return Vec::from_iter(view.and_then(MessageView::as_unprepared));
+                let Ok(output) = &mut reply.outcome else { return Vec::new() };
+                if let Some(view) = &mut output.object {
+                    return Vec::from_iter(view.as_unprepared());
+                }
+                output.copy.as_deref_mut().map(CopyView::object_mut)
             }
             _ => None,
         };

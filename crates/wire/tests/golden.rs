@@ -138,6 +138,8 @@ const fn put_options() -> PutOptions {
 
 fn put() -> Put {
     Put {
+        order: gramme_wire::peer::PutOrder::Queued,
+        timestamp_limit: None,
         key: key(),
         mutation: Mutation {
             op: WriteOp::Put(content()),
@@ -209,6 +211,7 @@ fn peer_messages() -> Vec<PeerMessage> {
         object: Some(Bytes::from("o").into()),
         dot: Some(Dot::new(Actor(1), 2)),
         replies: replies(),
+        ..PutOutput::default()
     };
     let forward_reply = |outcome| {
         PeerMessage::ForwardReply(Box::new(ForwardReply {
@@ -276,6 +279,7 @@ fn peer_messages() -> Vec<PeerMessage> {
             key: key(),
             omit_above_bytes: 8_192,
             extras: Some(Box::new(ReadExtras {
+                is_ordered: false,
                 key_range: Some(key_range()),
                 dots: vec![Dot::new(Actor(1), 2)],
                 session: context(),
@@ -310,6 +314,7 @@ fn peer_messages() -> Vec<PeerMessage> {
                 seen: context(),
                 omitted: vec![Dot::new(Actor(2), 3)],
                 excerpt: None,
+                unchanged_us: 0,
             })),
         )),
         PeerMessage::Write(Write {
@@ -427,7 +432,12 @@ fn peer_messages() -> Vec<PeerMessage> {
                 leaves: vec![(63, sum())],
             }],
         }),
-        PeerMessage::ReadDigests(ReadDigests { layout: LayoutId::new(1, 2), offset: 3, hashes: vec![4, 5] }),
+        PeerMessage::ReadDigests(ReadDigests {
+            layout: LayoutId::new(1, 2),
+            offset: 3,
+            hashes: vec![4, 5],
+            ordered_keys: Vec::new(),
+        }),
         PeerMessage::ReadDigestsReply(ReadDigestsReply { offset: 3, digests: vec![Some(6), None] }),
         PeerMessage::CompareRange(CompareRange {
             after: Some(key()),
@@ -801,17 +811,74 @@ fn message_encodings_match_golden() {
     assert!(lines == golden, "the format has changed; it is now\n{lines}");
 }
 
-#[test]
-fn query_for_receivers_matches_golden() {
-    let Some(PeerMessage::CountSubscribers(mut query)) =
-        peer_messages().into_iter().find(|message| matches!(message, PeerMessage::CountSubscribers(_)))
-    else {
-        panic!("an example")
+/// Returns examples of the messages and fields that cluster version 2 has added.
+fn second_version_messages() -> Vec<PeerMessage> {
+    use gramme_wire::peer::{
+        Lock, LockAction, LockId, LockMode, LockOutcome, LockReply, LockTicket, LockedKey, LockedStep,
+        PutOrder,
     };
-    query.counts_receivers = true;
-    let mut body = Vec::new();
-    PeerMessage::CountSubscribers(query).encode(&mut body);
-    assert_eq!(hex(&body), "020900000000000000020500010000000100000063010000002a000101");
+
+    let lock = LockId { node: NodeId(1), set: 2, attempt: 3 };
+    let coordinator = NodeId(4);
+    let locked = |mode| LockedKey { hash: 5, key: key(), mode };
+    let request = |action| Lock { lock, coordinator, action, turns: 6, keys: vec![locked(LockMode::Write)] };
+    let mut messages = Vec::from(
+        [LockAction::Try, LockAction::Wait, LockAction::Release].map(request).map(PeerMessage::Lock),
+    );
+    let outcomes = [LockOutcome::Granted { is_settled: true }, LockOutcome::Taken, LockOutcome::Moved];
+    let outcomes = outcomes.map(|outcome| (locked(LockMode::Read), outcome)).into();
+    messages.push(PeerMessage::LockReply(LockReply { lock, coordinator, outcomes }));
+    let steps = [
+        LockedStep::Barrier,
+        LockedStep::Write,
+        LockedStep::LastWrite,
+        LockedStep::Run { is_first: true },
+        LockedStep::Read { is_first: false, projection: Some(Box::default()) },
+        LockedStep::Commit,
+    ];
+    let ticket = LockTicket { lock, coordinator, turn: 7, is_settled: true };
+    let orders = [PutOrder::Unordered, PutOrder::Barrier]
+        .into_iter()
+        .chain(steps.map(|step| PutOrder::Locked(ticket, step)));
+    for mut message in peer_messages() {
+        match &mut message {
+            PeerMessage::Forward(forward) => {
+                let with_order = |order| Forward { put: Put { order, ..put() }, ..*forward.clone() };
+                messages.extend(orders.clone().map(with_order).map(Box::new).map(PeerMessage::Forward));
+                forward.put.timestamp_limit = Some(gramme_object::Timestamp(8));
+            }
+            PeerMessage::ForwardReply(reply) => {
+                let Ok(output) = &mut reply.outcome else { continue };
+                output.flow = gramme_object::Flow::InAndOut;
+            }
+            PeerMessage::CountSubscribers(query) => query.counts_receivers = true,
+            PeerMessage::ReadDigests(request) => request.ordered_keys = vec![None, Some(key())],
+            PeerMessage::Read(Read { extras: Some(extras), .. }) => extras.is_ordered = true,
+            PeerMessage::ReadReply(read) => {
+                let Some(extras) = read.extras() else { continue };
+                let extras = Box::new(ReadReplyExtras { unchanged_us: 9, ..extras.clone() });
+                *read =
+                    ReadReply::new(reply(ReplicaStatus::DoneSynced), Bytes::from("o").into(), Some(extras));
+            }
+            _ => continue,
+        }
+        messages.push(message);
+    }
+    messages
+}
+
+#[test]
+fn second_version_encodings_match_golden() {
+    let mut lines = String::new();
+    for message in second_version_messages() {
+        let mut body = Vec::new();
+        message.encode(&mut body);
+        lines += &format!("peer {} {} {}\n", message.method(), message.name(), hex(&body));
+        let old = PeerMessage::decode(message.method(), body.clone().into(), ClusterVersion::FIRST);
+        assert!(old.is_err_and(WireError::is_unsupported), "{}", message.name());
+        assert_eq!(PeerMessage::decode(message.method(), body.into(), LATEST), Ok(message));
+    }
+    assert!(lines == include_str!("golden/messages-2.txt"), "the format has changed; it is now\n{lines}");
 }
 
 #[test]

@@ -1,6 +1,7 @@
 //! Client requests to a node, and their responses.
 
 mod index;
+mod lock;
 mod objects;
 mod ring;
 mod status;
@@ -14,6 +15,7 @@ use gramme_ring::{Layout, NodeId, PartitionId};
 use crate::properties::{BucketProperties, PropertiesChange, PropertiesError, PropertiesPatch, Scope};
 
 pub use index::{INDEXES, IndexItem, IndexResult, IndexStatus};
+pub use lock::{ClientLock, ClientUnlock, LockGrant, LockPurpose, Snapshot, Validity};
 pub use objects::{
     ClientGet, ClientListKeys, ClientPut, Cursor, ExplainResult, ExportPage, GcBlocker, GetResult, KeysPage,
     LeafDigests, PutResult, RangeResult, ReplicaContent, ReplicaInfo,
@@ -35,6 +37,10 @@ pub enum ClientRequest {
     Get(ClientGet),
     /// Writes or deletes a key.
     Put(Box<ClientPut>),
+    /// Locks keys for a command, transaction or pipeline.
+    Lock(ClientLock),
+    /// Releases locked keys. The response is [`Response::Accepted`].
+    Unlock(ClientUnlock),
     /// Reads a range of keys and their values, in key order, from a key group.
     Range(Box<gramme_wire::client::RangeQuery>),
     /// Reads a key or a page of a key group once it has changed.
@@ -106,12 +112,21 @@ pub enum ClientRequest {
 }
 
 impl ClientRequest {
+    /// Returns `true` if the request is a get or put by the holder of a lock.
+    #[must_use]
+    pub fn has_ticket(&self) -> bool {
+        matches!(self, Self::Get(get) if get.ticket.is_some())
+            || matches!(self, Self::Put(put) if put.order.ticket().is_some())
+    }
+
     /// Returns the name of the request's variant.
     #[must_use]
     pub const fn name(&self) -> &'static str {
         match self {
             Self::Get(_) => "Get",
             Self::Put(_) => "Put",
+            Self::Lock(_) => "Lock",
+            Self::Unlock(_) => "Unlock",
             Self::Range(_) => "Range",
             Self::Watch(_) => "Watch",
             Self::ListKeys(_) => "ListKeys",
@@ -141,6 +156,7 @@ impl ClientRequest {
 pub enum Response {
     Get(Result<GetResult, GetError>),
     Put(Result<PutResult, PutError>),
+    Lock(Result<LockGrant, PutError>),
     Range(Result<RangeResult, GetError>),
     ListKeys(Result<KeysPage, GetError>),
     IndexQuery(Result<IndexResult, GetError>),
@@ -176,7 +192,7 @@ impl Response {
             | Self::Leaves(Err(error))
             | Self::ExportRange(Err(error))
             | Self::Explain(Err(error)) => error.name_nodes(name_of),
-            Self::Put(Err(error)) => error.name_nodes(name_of),
+            Self::Put(Err(error)) | Self::Lock(Err(error)) => error.name_nodes(name_of),
             Self::SetProperties(Err(PropertiesError::Unacknowledged { missing })) => {
                 for node in missing.iter_mut() {
                     node.name = name_of(node.id);

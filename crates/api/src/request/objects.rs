@@ -21,6 +21,8 @@ pub struct ClientGet {
     /// The part of a collection that the client needs, or `None` for the whole object. With a projection, the
     /// result may describe only that part, and its ETag may differ from the key's. Strict keys ignore it.
     pub projection: Option<Projection>,
+    /// The client's lock on the key.
+    pub ticket: Option<peer::LockTicket>,
 }
 
 /// A client request to list one page of keys from a quorum of their owners.
@@ -63,13 +65,14 @@ pub struct ClientPut {
     pub put_id: Option<(u64, u64)>,
     /// Whether the write is part of a restore, which is allowed even if the bucket is read-only.
     pub is_restore: bool,
+    pub order: peer::PutOrder,
 }
 
 impl ClientGet {
     /// Creates a request to read `key`.
     #[must_use]
     pub const fn new(key: Key, options: GetOptions) -> Self {
-        Self { key, options, projection: None }
+        Self { key, options, projection: None, ticket: None }
     }
 }
 
@@ -88,13 +91,22 @@ impl ClientPut {
             read_options: GetOptions::default(),
             put_id: None,
             is_restore: false,
+            order: peer::PutOrder::Queued,
         }
     }
 
     /// Verifies and decodes the request's signed contexts, and converts the request to its internal form.
     pub fn verify_contexts(self, signing_keys: &SigningKeys) -> Result<peer::Put, ContextError> {
         let Self {
-            key, mut context, change: op, expiry, mut precondition, mut options, read_options, ..
+            key,
+            mut context,
+            change: op,
+            expiry,
+            mut precondition,
+            mut options,
+            read_options,
+            order,
+            ..
         } = self;
         if op == WriteOp::Touch && !key.is_crdt() {
             // A touch supersedes the value that it reads. It must be stored on owners, because a fallback
@@ -111,7 +123,7 @@ impl ClientPut {
             precondition.require_unchanged(read);
         }
         let mutation = Mutation { op, expiry, context: verified, condition: precondition };
-        Ok(peer::Put { key, mutation, options, read_options })
+        Ok(peer::Put { order, ..peer::Put::new(key, mutation, options, read_options) })
     }
 }
 
@@ -125,6 +137,7 @@ pub struct GetResult {
     /// The number of quorum-eligible owners that responded to the read. If 0, the versions may already be
     /// superseded.
     pub owners: u8,
+    pub validity: super::Validity,
 }
 
 /// One page of the result of a range query on a key group.
@@ -200,13 +213,15 @@ pub struct PutResult {
     pub context: Bytes,
     /// The replica acknowledgments that had been received when the put completed.
     pub receipt: Receipt,
-    /// The key as a reader sees it after the put, if the client requested it with `return_body`.
+    /// The key as a reader sees it after the put, if the client requested it with `return_body` or read a private copy.
     pub object: Option<VisibleObject>,
     /// The replies to CRDT commands. If the commands did not modify the key, `context` and `receipt` are
     /// empty.
     pub replies: Replies,
     /// The fencing token of a strict key after the put, if the key has a version.
     pub token: Option<Rank>,
+    /// The effect of all commands that have run on a private copy.
+    pub flow: gramme_object::Flow,
 }
 
 /// The state of a key on each of its replicas, for diagnostics.

@@ -14,12 +14,16 @@ use gramme_quorum::{GetFsm, PutError};
 use gramme_ring::{NodeId, PartitionId};
 use gramme_shard::{ShardContext, ShardStore};
 use gramme_step::StepContext;
-use gramme_vclock::Actor;
-use gramme_wire::peer::DiskPressure;
+use gramme_vclock::{Actor, Dot};
+use gramme_wire::peer::{DiskPressure, LockedStep, PutOrder, PutOutput};
 
 use super::{CompleteReads, Draft, Execution, PutParams, ScriptOutcome, execute};
+use crate::lock::{LOCK_LOST, PrivateCopy};
 use crate::memory::InFlightMemory;
 use crate::route::is_preferred_owner;
+
+/// The most by which a limit for its timestamp may backdate a put, in milliseconds. It is well below [`MAX_WRITE_DELAY_MS`].
+const MAX_LIMIT_AGE_MS: u64 = 2_000;
 
 /// The result of the read that precedes a put.
 #[derive(Debug)]
@@ -34,6 +38,10 @@ impl CurrentValue {
         Self { object, agreeing_owners: if get.replicas_agree() { get.owners_responded() } else { 0 } }
     }
 
+    pub(super) fn of_copy(copy: &PrivateCopy) -> Self {
+        Self { object: Object::clone(&copy.base), agreeing_owners: 0 }
+    }
+
     /// Returns `true` if the key's writes are small on average, although one of them may be large.
     pub(super) fn has_small_writes(&self) -> bool {
         self.object.has_patch()
@@ -45,6 +53,8 @@ impl CurrentValue {
 pub(super) enum Applied {
     Changed(MutationResult, Replies),
     Unchanged(Replies),
+    /// The mutation has run on a copy that stays private.
+    Open(Box<PrivateCopy>, Box<PutOutput>),
     /// A read from every owner would let the put compact the key's metadata. If the put must not wait for it, it is for
     /// the later puts of the actor `deferred_for`.
     NeedsCompleteRead {
@@ -169,11 +179,8 @@ pub(super) fn apply_mutation(
         *is_unanimous = copies > 0;
     }
     let time = cluster.clock.time(cx.now);
-    let dot = store.next_dot(cx, partition);
-    let now = Timestamp::from_micros(cluster.clock.write_time_us(cx.now));
-    cx.hybrid_clock.observe(&hashed_key.key, object.newest_timestamp(), now);
-    let stamp = cx.hybrid_clock.issue(&hashed_key.key, now);
-    let mut new_version = NewVersion { dot, stamp, random: cx.random() };
+    let mut new_version = next_version(local, hashed_key, &object, params.timestamp_limit)?;
+    let dot = new_version.dot;
     if let Some(complete_at_ms) = params.options.backdate_to_ms {
         new_version.stamp = backdate(local, partition, &object, complete_at_ms, new_version.stamp);
     }
@@ -185,17 +192,29 @@ pub(super) fn apply_mutation(
         Freshness::Quorum if is_for_zone => complete_reads.freshness(&hashed_key.key, &object, deferred_for),
         known => known,
     };
+    let copy = draft.copy.as_deref();
+    let finish = |outcome| match outcome {
+        CrdtOutcome::Open(write, replies) => keep_open(*write, replies, &object, copy, dot, &params.order),
+        outcome => Ok(Applied::new(object.commit(outcome, dot), deferred_for)),
+    };
     let applied = if let Some(scripts) = scripts {
         match stored.can_commit(&scripts.outcome, dot.actor, scripts.had_versions) || planted!(NoScriptLock) {
-            true => Ok(Applied::new(object.commit(scripts.outcome, dot), deferred_for)),
+            true => finish(scripts.outcome),
             false => Ok(Applied::Outdated),
         }
     } else if hashed_key.key.is_crdt() {
         let context =
             command_context(local, hashed_key, params, &object, copies, freshness, time, new_version);
-        let had_versions = !stored.versions().is_empty();
-        match execute(mutation, &local.cx.limits, || object.begin_write(mutation, context)) {
-            Ok(Execution::Done(outcome)) => Ok(Applied::new(object.commit(outcome, dot), deferred_for)),
+        // A copy of an absent key has no old data, so it does not matter if the tombstone is collected.
+        let had_versions = copy.map_or(!stored.versions().is_empty(), |copy| copy.write.had_value());
+        let begin = || begin_write(&object, copy, mutation, context, &params.order);
+        match execute(mutation, &local.cx.limits, begin) {
+            Ok(Execution::Done(outcome))
+                if copy.is_some() && !stored.can_commit(&outcome, dot.actor, had_versions) =>
+            {
+                Ok(Applied::Outdated)
+            }
+            Ok(Execution::Done(outcome)) => finish(outcome),
             Ok(Execution::Deferred(write)) => Ok(Applied::Deferred { write, had_versions }),
             Err(error) => Err(error),
         }
@@ -203,23 +222,104 @@ pub(super) fn apply_mutation(
         let result = object.apply(mutation.clone(), params.properties.policy(), time, || new_version);
         result.map(|result| Applied::Changed(result, Vec::new()))
     };
-    let applied = match applied {
-        Ok(Applied::Changed(..))
-            if copies_unverified(local.cx, &hashed_key.key, params, mutation, &object, dot.actor) =>
-        {
-            Err(PutError::UnverifiedValue)
-        }
-        Ok(Applied::Changed(result, _)) if !local.cx.has_disk_space_to_replace(&stored, &result.state) => {
-            Err(PutError::DiskFull)
-        }
-        // Another owner may have a correct clock.
-        Err(MutationError::ClockSkew) => Err(PutError::ClockSkew),
-        applied => applied.map_err(PutError::from),
+    let is_unverified = matches!(applied, Ok(Applied::Changed(..)))
+        && copies_unverified(local.cx, &hashed_key.key, params, mutation, &object, dot.actor);
+    let applied = match is_unverified {
+        true => Err(PutError::UnverifiedValue),
+        false => check_applied(local.cx, params, &stored, copy, applied),
     };
     if !matches!(applied, Ok(Applied::Changed(..))) {
         local.store.release_dot(partition);
     }
     applied
+}
+
+/// Returns the dot and the timestamp for a write to `object`.
+fn next_version(
+    local: &mut ShardContext<'_>,
+    HashedKey { key, partition, .. }: &HashedKey,
+    object: &Object,
+    timestamp_limit: Option<Timestamp>,
+) -> Result<NewVersion, PutError> {
+    let ShardContext { cx, cluster, store } = local;
+    let now = Timestamp::from_micros(cluster.clock.write_time_us(cx.now));
+    cx.hybrid_clock.observe(key, object.newest_timestamp(), now);
+    let stamp = limit_timestamp(cx.hybrid_clock.issue(key, now), timestamp_limit, object)?;
+    Ok(NewVersion { dot: store.next_dot(cx, *partition), stamp, random: cx.random() })
+}
+
+/// Begins a write to `object`, or continues the one in a private `copy`.
+fn begin_write(
+    object: &Object,
+    copy: Option<&PrivateCopy>,
+    mutation: &Mutation,
+    context: CommandContext,
+    order: &PutOrder,
+) -> Result<CrdtWrite, MutationError> {
+    let write = copy.map_or_else(|| object.begin_write(mutation, context), |copy| Ok(copy.write.clone()))?;
+    Ok(write.set_open(matches!(order, PutOrder::Locked(_, LockedStep::Run { .. } | LockedStep::Read { .. }))))
+}
+
+/// Returns the result of a mutation of the `stored` state or of a private `copy`, unless this node must not use it.
+fn check_applied(
+    cx: &StepContext,
+    params: &PutParams,
+    stored: &Object,
+    copy: Option<&PrivateCopy>,
+    applied: Result<Applied, MutationError>,
+) -> Result<Applied, PutError> {
+    match applied {
+        Ok(Applied::Changed(result, _)) if !cx.has_disk_space_to_replace(stored, &result.state) => {
+            Err(PutError::DiskFull)
+        }
+        Ok(Applied::Open(..)) if params.is_provisional && !cx.config.allow_provisional_updates => {
+            Err(PutError::UnverifiedValue)
+        }
+        // The client has seen the replies of the copy, so it cannot start again.
+        Ok(Applied::Outdated) if copy.is_some() => Err(LOCK_LOST),
+        // Another owner may have a correct clock.
+        Err(MutationError::ClockSkew) => Err(PutError::ClockSkew),
+        applied => applied.map_err(PutError::from),
+    }
+}
+
+/// Returns the timestamp of a write to `object`, which is `issued` unless that exceeds `limit`.
+///
+/// # Errors
+/// Returns [`PutError::Overloaded`] if the write is too late to follow the versions of `object` with that limit.
+fn limit_timestamp(
+    issued: Timestamp,
+    limit: Option<Timestamp>,
+    object: &Object,
+) -> Result<Timestamp, PutError> {
+    match limit.filter(|_| !planted!(IgnoreTimestampLimit)) {
+        Some(limit)
+            if limit <= object.newest_timestamp() || limit.millis() + MAX_LIMIT_AGE_MS < issued.millis() =>
+        {
+            Err(PutError::Overloaded)
+        }
+        limit => Ok(limit.map_or(issued, |limit| limit.min(issued))),
+    }
+}
+
+/// Returns the result of a put whose commands have run on a copy that stays private. `object` is the state of the key.
+fn keep_open(
+    write: CrdtWrite,
+    replies: Replies,
+    object: &Arc<Object>,
+    previous: Option<&PrivateCopy>,
+    dot: Dot,
+    order: &PutOrder,
+) -> Result<Applied, MutationError> {
+    let base = Arc::clone(previous.map_or(object, |copy| &copy.base));
+    let view = match order {
+        PutOrder::Locked(_, LockedStep::Read { projection, .. }) => {
+            Some(Box::new(base.view_copy(&write, dot, projection.as_deref())?))
+        }
+        _ => None,
+    };
+    let output = PutOutput { replies, copy: view, flow: write.flow(), ..PutOutput::default() };
+    Ok(Applied::Open(Box::new(PrivateCopy { write, base }), Box::new(output)))
 }
 
 /// Returns `true` if a provisional put by `actor` must be rejected, because it copies data from before the restart.

@@ -14,24 +14,23 @@
 //! large hot key then gets larger batches, and leaves most of the node's time to other keys. A collection with patches
 //! is not delayed, because its large writes are rare.
 
-use std::collections::{BTreeMap, VecDeque};
-
 use gramme_api::HashedKey;
 use gramme_base::debug_panic;
 use gramme_object::{Key, Mutation, WriteOp};
 use gramme_quorum::{GetOptions, PutError, PutOptions};
 use gramme_shard::ShardContext;
-use gramme_step::{Instant, RequestId, StepContext, Timer};
+use gramme_step::{Instant, RequestId, StepContext};
 use gramme_wire::peer::{Put, PutOutput};
 
+use super::queue::{Running, WaitingPut};
 use crate::Coordinator;
 use crate::dedup::PutId;
 use crate::forward::not_coordinator;
 use crate::get::MAX_SESSION_CONTEXTS;
-use crate::table::{Entry, Request, RequestTable};
+use crate::table::Entry;
 
 /// The maximum number of puts in a batch.
-const MAX_BATCH_PUTS: usize = 64;
+pub(super) const MAX_BATCH_PUTS: usize = 64;
 /// The number of commands beyond which a batch accepts no more puts. One command can copy a whole value.
 const MAX_BATCH_COMMANDS: usize = 1_024;
 /// The total size of commands, in bytes, beyond which a batch accepts no more puts.
@@ -44,133 +43,41 @@ const LARGE_WRITE_BYTES: usize = 64 << 10;
 const DELAY_FACTOR: u64 = 3;
 const MAX_DELAY_US: u64 = 250_000;
 
-/// The batches and waiting puts of all busy keys.
-#[derive(Debug, Default)]
-pub(crate) struct PutQueues {
-    queues: BTreeMap<Key, Queue>,
-    /// The running batches, by the ID of their first put.
-    running: BTreeMap<PutId, Batch>,
-    /// The keys whose next batch waits for a timer.
-    delayed: BTreeMap<RequestId, Key>,
-    waiting: RequestTable<WaitingPut>,
-}
-
-#[derive(Debug)]
-struct Queue {
-    /// The options that all puts in the queue share.
-    options: (PutOptions, GetOptions),
-    /// The waiting puts in order of arrival, including those that have timed out.
-    ids: VecDeque<RequestId>,
-    /// The maximum number of puts in the next batch.
+/// Counts the puts of a batch against its limits.
+#[derive(Default)]
+pub(super) struct BatchLimits {
     max_puts: usize,
+    puts: usize,
+    bytes: usize,
+    commands: usize,
+    sessions: usize,
 }
 
-#[derive(Debug)]
-struct Batch {
-    key: Key,
-    started_at: Instant,
-    written_bytes: usize,
-    /// The puts in the batch, or none if it consists of a single put.
-    puts: Vec<Entry<WaitingPut>>,
-}
-
-#[derive(Debug)]
-struct WaitingPut {
-    put_id: PutId,
-    put: Put,
-    /// Whether the put must run by itself, because its previous batch failed.
-    is_separate: bool,
-}
-
-impl Request for WaitingPut {
-    const DEADLINE_TIMER: Option<fn(RequestId) -> Timer> = Some(Timer::Put);
-}
-
-impl PutQueues {
-    /// Returns the number of waiting puts.
-    pub(crate) fn len(&self) -> usize {
-        self.waiting.len()
+impl BatchLimits {
+    pub(super) fn new(max_puts: usize) -> Self {
+        Self { max_puts, ..Self::default() }
     }
 
-    /// Returns the puts that are waiting or are part of a batch of several puts, with their keys.
-    pub(crate) fn puts(&self) -> impl Iterator<Item = (PutId, &Key)> {
-        let combined = self.running.values().flat_map(|batch| &batch.puts);
-        self.waiting.iter().chain(combined).map(|each| (each.put_id, &each.put.key))
+    /// Returns the maximum number of puts in the batch that follows one whose `puts` had scripts that took `duration_us`.
+    pub(super) fn puts_after_scripts(puts: usize, duration_us: u64) -> usize {
+        ((puts as u64 * BATCH_SCRIPTS_US / duration_us.max(1)) as usize).clamp(1, MAX_BATCH_PUTS)
     }
 
-    /// Returns `true` if no batch is running, and every queue is about to be removed by its timer.
-    pub(crate) fn is_idle(&self) -> bool {
-        self.len() == 0 && self.running.is_empty() && self.queues.len() == self.delayed.len()
-    }
-
-    /// Returns `true` if `put_id` identifies a running batch.
-    pub(super) fn is_running(&self, put_id: PutId) -> bool {
-        self.running.contains_key(&put_id)
-    }
-
-    /// Returns `true` if `put_id` identifies a running batch of several puts.
-    pub(super) fn is_combined(&self, put_id: PutId) -> bool {
-        self.running.get(&put_id).is_some_and(|batch| !batch.puts.is_empty())
-    }
-
-    /// Records the size of the value that a put has written, if the put is a batch.
-    pub(crate) fn record_write(&mut self, put_id: PutId, bytes: usize) {
-        if let Some(batch) = self.running.get_mut(&put_id) {
-            batch.written_bytes = bytes;
-        }
-    }
-
-    /// Sizes the key's next batch by the time that the scripts of a put took, if the put is a batch.
-    pub(super) fn record_scripts(&mut self, put_id: PutId, duration_us: u64) {
-        if let Some(batch) = self.running.get(&put_id)
-            && let Some(queue) = self.queues.get_mut(&batch.key)
-        {
-            let puts = batch.puts.len().max(1) as u64 * BATCH_SCRIPTS_US / duration_us.max(1);
-            queue.max_puts = (puts as usize).clamp(1, MAX_BATCH_PUTS);
-        }
-    }
-
-    /// Removes the puts of a key's next batch from its queue.
-    fn take_batch(&mut self, cx: &mut StepContext, key: &Key) -> Vec<Entry<WaitingPut>> {
-        let Some(queue) = self.queues.get_mut(key) else {
-            debug_panic!("a delayed key has no queue");
-            return Vec::new();
-        };
-        let mut puts = Vec::<Entry<WaitingPut>>::new();
-        let mut bytes = 0;
-        let mut commands = 0;
-        let mut sessions = 0;
-        while let Some(&id) = queue.ids.front() {
-            if let Some(next) = self.waiting.get(id) {
-                bytes += next.put.mutation.size();
-                commands += next.put.mutation.commands().len();
-                sessions += next.put.read_options.session.len();
-                let fits = puts.len() < queue.max_puts
-                    && bytes <= MAX_BATCH_BYTES
-                    && commands <= MAX_BATCH_COMMANDS
-                    && sessions <= MAX_SESSION_CONTEXTS;
-                if puts.first().is_some_and(|first| !fits || !first.can_share_batch(next, cx.now.monotonic)) {
-                    break;
-                }
-            }
-            puts.extend(self.waiting.remove(cx, id).map(|put| *put));
-            queue.ids.pop_front();
-        }
-        puts
-    }
-}
-
-impl Entry<WaitingPut> {
-    fn can_share_batch(&self, other: &Self, now: Instant) -> bool {
-        // A batch has the earliest deadline of its puts, which must not be much too early for any of them.
-        let ours = self.deadline().since(now);
-        let theirs = other.deadline().since(now);
-        !self.is_separate && !other.is_separate && ours.min(theirs) >= ours.max(theirs) / 2
+    /// Counts a put, and returns `true` if the batch is still within its limits.
+    pub(super) fn add(&mut self, put: &Put) -> bool {
+        self.puts += 1;
+        self.bytes += put.mutation.size();
+        self.commands += put.mutation.commands().len();
+        self.sessions += put.read_options.session.len();
+        self.puts <= self.max_puts
+            && self.bytes <= MAX_BATCH_BYTES
+            && self.commands <= MAX_BATCH_COMMANDS
+            && self.sessions <= MAX_SESSION_CONTEXTS
     }
 }
 
 impl Coordinator {
-    /// Starts a put that this node can coordinate, or queues it if it can join its key's next batch.
+    /// Starts a put that this node can coordinate, unless it must wait for a lock or in its key's queue.
     pub(crate) fn start_or_queue_put(
         &mut self,
         local: &mut ShardContext<'_>,
@@ -178,61 +85,37 @@ impl Coordinator {
         hashed_key: HashedKey,
         put: Put,
     ) {
-        if !is_combinable(&put) || self.is_overloaded(local.cx) {
+        if !put.key.is_crdt() {
             return self.start_put(local, put_id, hashed_key, put);
         }
         let cx = &mut *local.cx;
-        let queues = &mut self.put_queues;
-        let options = shared_options(&put);
-        match queues.queues.get(&put.key) {
-            None => {
-                queues.queues.insert(
-                    put.key.clone(),
-                    Queue { options, ids: VecDeque::new(), max_puts: MAX_BATCH_PUTS },
-                );
-                let key = put.key.clone();
-                let started_at = cx.now.monotonic;
-                queues.running.insert(put_id, Batch { key, started_at, written_bytes: 0, puts: Vec::new() });
-                self.start_put(local, put_id, hashed_key, put);
+        if self.is_overloaded_for(cx, &put.order) {
+            cx.stats.requests_overloaded += 1;
+            return self.complete(cx, put_id, Err(PutError::Overloaded));
+        }
+        let Some(put) = self.pass_gate(cx, put_id, put) else { return };
+        if put.order.is_barrier() {
+            if !self.put_queues.add_barrier(cx, &self.memory, put_id, put) {
+                self.complete(cx, put_id, Ok(PutOutput::default()));
             }
-            // The running batch may need replicas that this put does not need.
-            Some(queue) if queue.options != options => self.start_put(local, put_id, hashed_key, put),
-            Some(_) => {
-                let deadline = cx.deadline_after(put.options.timeout_ms);
-                let memory = self.memory.acquire(put.mutation.size());
-                let id = queues
-                    .waiting
-                    .insert(cx, deadline, memory, WaitingPut { put_id, put, is_separate: false })
-                    .id();
-                if let Some(queue) = queues.queues.get_mut(&hashed_key.key) {
-                    queue.ids.push_back(id);
-                }
-            }
+        } else if let Some(put) = self.put_queues.enter(cx, &self.memory, put_id, put) {
+            self.start_put(local, put_id, hashed_key, put);
         }
     }
 
     /// Starts the next batch of the key that was delayed under `id`.
     pub fn on_put_batch_timer(&mut self, local: &mut ShardContext<'_>, id: RequestId) {
-        let Some(key) = self.put_queues.delayed.remove(&id) else { return debug_panic!("no key is delayed") };
+        let Some(key) = self.put_queues.end_delay(id) else { return debug_panic!("no key is delayed") };
         self.hand_over_waiting_puts(local, &key);
-        let mut puts = self.put_queues.take_batch(local.cx, &key);
-        let Some(first) = puts.first() else { return drop(self.put_queues.queues.remove(&key)) };
+        let puts = self.put_queues.take_batch(local.cx, &key);
+        let Some(first) = puts.first() else { return self.advance_queue(local.cx, key, 0) };
         let put_id = first.put_id;
-        let started_at = local.cx.now.monotonic;
-        let mut put = Put { mutation: Mutation::new(WriteOp::Commands(Vec::new())), ..first.put.clone() };
-        put.mutation.op =
-            WriteOp::Commands(puts.iter().flat_map(|each| each.put.mutation.commands()).cloned().collect());
-        put.read_options.session =
-            puts.iter().flat_map(|each| &each.put.read_options.session).cloned().collect();
-        put.read_options.session.dedup();
-        put.options.start_by_ms = puts.iter().filter_map(|each| each.put.options.start_by_ms).min();
+        let now = local.cx.now.monotonic;
+        let mut put = if puts.len() == 1 { first.put.clone() } else { combine(&first.put, &puts) };
         let deadline = puts.iter().map(Entry::deadline).fold(first.deadline(), Instant::min);
-        put.options.timeout_ms = (deadline.since(started_at) / 1_000) as u32;
+        put.options.timeout_ms = (deadline.since(now) / 1_000) as u32;
         local.cx.stats.puts_combined += puts.len() as u64 - 1;
-        if puts.len() == 1 {
-            puts.clear();
-        }
-        self.put_queues.running.insert(put_id, Batch { key, started_at, written_bytes: 0, puts });
+        self.put_queues.start_batch(now, key, puts);
         self.start_again(local, put_id, put, None);
     }
 
@@ -241,14 +124,10 @@ impl Coordinator {
         if self.draining.is_empty() {
             return;
         }
-        let ids = self.put_queues.queues.get(key).map(|queue| queue.ids.clone());
-        for id in ids.unwrap_or_default() {
-            if self.put_queues.waiting.get(id).is_some_and(|each| self.draining.remove(&Some(each.put_id)))
-                && let Some(waiting) = self.put_queues.waiting.remove(local.cx, id)
+        for (id, put_id) in self.put_queues.unordered_puts(key) {
+            if self.draining.remove(&Some(put_id))
+                && let Some(WaitingPut { put, .. }) = self.put_queues.take(local.cx, id)
             {
-                let timeout_ms = waiting.remaining_ms(local.cx);
-                let WaitingPut { put_id, mut put, .. } = waiting.state;
-                put.options.timeout_ms = timeout_ms;
                 match self.dedup.is_forwarded(put_id) {
                     true => self.complete(local.cx, put_id, Err(not_coordinator(local.cx.local_id()))),
                     false => {
@@ -261,24 +140,21 @@ impl Coordinator {
 
     /// Fails a put that is still waiting at its deadline.
     pub(super) fn on_queued_put_deadline(&mut self, cx: &mut StepContext, id: RequestId) {
-        if let Some(waiting) = self.put_queues.waiting.remove(cx, id) {
+        if let Some(waiting) = self.put_queues.take(cx, id) {
             cx.stats.requests_overloaded += 1;
             self.complete(cx, waiting.put_id, Err(PutError::Overloaded));
         }
     }
 
-    /// Sends each put of a batch its part of the outcome, and schedules the key's next batch.
+    /// Sends each put of a batch that has ended its part of the outcome, and schedules the key's next batch.
     pub(super) fn complete_batch(
         &mut self,
         cx: &mut StepContext,
         put_id: PutId,
+        batch: Running,
         outcome: Result<PutOutput, PutError>,
     ) {
-        let Some(Batch { key, started_at, written_bytes, puts }) = self.put_queues.running.remove(&put_id)
-        else {
-            return debug_panic!("the batch has ended");
-        };
-        let mut requeued = Vec::new();
+        let Running { key, started_at, written_bytes, mut puts, .. } = batch;
         let now_ms = cx.now.wall_clock_us / 1_000;
         let is_late =
             |each: &Entry<WaitingPut>| each.put.options.start_by_ms.is_some_and(|limit| limit <= now_ms);
@@ -292,18 +168,16 @@ impl Coordinator {
                 }
             }
             Err(PutError::Overloaded) if puts.iter().any(is_late) => {
-                for put in puts {
-                    match is_late(&put) {
-                        true => self.complete(cx, put.put_id, Err(PutError::Overloaded)),
-                        false => requeued.push(self.put_queues.waiting.reinsert(cx, Box::new(put)).id()),
-                    }
+                for late in puts.extract_if(.., |each| is_late(each)) {
+                    self.complete(cx, late.put_id, Err(PutError::Overloaded));
                 }
+                self.put_queues.put_back(cx, &key, puts);
             }
             Err(error) if may_concern_one_put(&error) => {
-                for mut put in puts {
+                for put in &mut puts {
                     put.is_separate = true;
-                    requeued.push(self.put_queues.waiting.reinsert(cx, Box::new(put)).id());
                 }
+                self.put_queues.put_back(cx, &key, puts);
             }
             Err(error) => {
                 for each in puts {
@@ -311,20 +185,34 @@ impl Coordinator {
                 }
             }
         }
-        let Some(queue) = self.put_queues.queues.get_mut(&key) else {
-            return debug_panic!("a running batch has no queue");
-        };
-        for id in requeued.into_iter().rev() {
-            queue.ids.push_front(id);
+        let is_large = written_bytes >= LARGE_WRITE_BYTES;
+        let delay_us = if is_large { DELAY_FACTOR * cx.now.monotonic.since(started_at) } else { 0 };
+        self.advance_queue(cx, key, delay_us.min(MAX_DELAY_US));
+    }
+
+    /// Continues with the requests that wait for `key` after a put has left its queue.
+    pub(super) fn advance_queue(&mut self, cx: &mut StepContext, key: Key, delay_us: u64) {
+        for barrier in self.put_queues.advance(cx, key, delay_us) {
+            self.complete(cx, barrier, Ok(PutOutput::default()));
         }
-        if queue.ids.is_empty() {
-            return drop(self.put_queues.queues.remove(&key));
-        }
-        let now = cx.now.monotonic;
-        let delay = if written_bytes < LARGE_WRITE_BYTES { 0 } else { DELAY_FACTOR * now.since(started_at) };
-        let id = cx.next_request_id();
-        cx.timers.set(now + delay.min(MAX_DELAY_US), Timer::PutBatch(id));
-        self.put_queues.delayed.insert(id, key);
+    }
+}
+
+/// Returns the put that runs the commands of all `puts`, which begin with `first`.
+fn combine(first: &Put, puts: &[Entry<WaitingPut>]) -> Put {
+    let puts = || puts.iter().map(|each| &each.put);
+    let commands = puts().flat_map(|put| put.mutation.commands()).cloned().collect();
+    let mut session: Vec<_> = puts().flat_map(|put| &put.read_options.session).cloned().collect();
+    session.dedup();
+    let start_by_ms = puts().filter_map(|put| put.options.start_by_ms).min();
+    Put {
+        key: first.key.clone(),
+        mutation: Mutation::new(WriteOp::Commands(commands)),
+        options: PutOptions { start_by_ms, ..first.options },
+        read_options: GetOptions { session, ..first.read_options },
+        // A holder's put is exempt from some limits, and so is its batch.
+        order: puts().find(|put| put.order.ticket().is_some()).unwrap_or(first).order.clone(),
+        timestamp_limit: puts().filter_map(|put| put.timestamp_limit).min(),
     }
 }
 
@@ -341,18 +229,33 @@ const fn may_concern_one_put(error: &PutError) -> bool {
     )
 }
 
-/// Returns `true` if the put consists only of commands that read the key and can follow those of other puts.
-fn is_combinable(put: &Put) -> bool {
-    put.key.is_crdt()
-        && !put.mutation.commands().is_empty()
-        && put.mutation.depends_on_value()
+/// Returns `true` if the put consists only of commands that can follow those of other puts.
+fn can_join_batch(put: &Put) -> bool {
+    !put.mutation.commands().is_empty()
         && put.mutation.is_unconditional()
         && !put.options.return_body
+        && !put.order.uses_copy()
         && (put.options.may_share_token || !put.key.is_strict())
 }
 
+/// Returns `true` if the put gains from waiting for its key's next batch, because it reads the key.
+pub(super) fn is_combinable(put: &Put) -> bool {
+    can_join_batch(put) && put.mutation.depends_on_value()
+}
+
+pub(super) fn can_share_batch(first: &Entry<WaitingPut>, next: &Entry<WaitingPut>, now: Instant) -> bool {
+    // A batch has the earliest deadline of its puts, which must not be much too early for any of them.
+    let ours = first.deadline().since(now);
+    let theirs = next.deadline().since(now);
+    [first, next].iter().all(|each| !each.is_separate && can_join_batch(&each.put))
+        && shared_options(&first.put) == shared_options(&next.put)
+        // Other commands must not run at an earlier time, at which the key may not have expired yet.
+        && first.put.timestamp_limit.is_some() == next.put.timestamp_limit.is_some()
+        && ours.min(theirs) >= ours.max(theirs) / 2
+}
+
 /// Returns the options of a put, without those in which the puts of one batch may differ.
-fn shared_options(Put { options, read_options, .. }: &Put) -> (PutOptions, GetOptions) {
+pub(super) fn shared_options(Put { options, read_options, .. }: &Put) -> (PutOptions, GetOptions) {
     let write = PutOptions { timeout_ms: 0, start_by_ms: None, ..*options };
     (write, GetOptions { timeout_ms: 0, session: Vec::new(), ..*read_options })
 }

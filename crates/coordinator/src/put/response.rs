@@ -71,7 +71,7 @@ pub(super) fn build_result(
         object,
         dot: Some(prepared.dot),
         replies: prepared.replies.clone(),
-        token: None,
+        ..PutOutput::default()
     }
 }
 
@@ -109,6 +109,8 @@ fn put_response(cx: &StepContext, key: &Key, outcome: Result<PutOutput, PutError
         let context = done.dot.map(|_| cx.config.signing_keys.sign(key, &done.context)).unwrap_or_default();
         let object = done.object.map(|object| object.decode()).transpose();
         let object = object.map_err(|_| PutError::Disk)?;
-        Ok(PutResult { context, receipt: done.receipt, object, replies: done.replies, token: done.token })
+        let copy = done.copy.map(|copy| copy.into_visible().ok_or(PutError::Disk)).transpose()?;
+        let PutOutput { receipt, replies, token, flow, .. } = done;
+        Ok(PutResult { context, receipt, object: object.or(copy), replies, token, flow })
     }))
 }

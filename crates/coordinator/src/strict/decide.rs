@@ -74,8 +74,8 @@ pub(super) fn decide(
             Evaluation::Done(Err(rejection @ PutError::Rejected(_))) => {
                 return confirm(local, proposal, writing, &current, now_ms, has_read, Err(rejection));
             }
-            Evaluation::Done(Ok(CrdtOutcome::WantsCompleteRead { .. })) => {
-                unreachable!("a strict key has only one writer")
+            Evaluation::Done(Ok(CrdtOutcome::WantsCompleteRead { .. } | CrdtOutcome::Open(..))) => {
+                unreachable!("a strict key has only one writer, and no copy that stays open")
             }
             Evaluation::Done(Err(error)) => return Err(error),
         };

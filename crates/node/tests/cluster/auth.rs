@@ -264,6 +264,7 @@ fn later_login_does_not_protect_commands_of_removed_user() -> anyhow::Result<()>
     wait_for("the pipeline runs", || admin.expect("EXISTS started", ":1|").is_ok())?;
     cluster.admin(0, &["user", "remove", "eve"])?;
     pipeline.wait_until_closed()?;
+    wait_for("the last script has ended", || admin.expect("EXISTS finished", ":").is_ok())?;
     admin.expect("EXISTS finished", ":0|")
 }
 

@@ -15,9 +15,9 @@ use crate::crdt::layout::live_bytes;
 use crate::crdt::state::{CrdtState, NewState};
 use crate::strict::{ENDLESS_WRITE, HAD_VALUE};
 use crate::{
-    Command, CommandError, ConflictResolution, Mutation, MutationError, MutationResult, NewVersion, Object,
-    PatchPolicy, PreconditionFailed, Replies, Reply, Script, Sibling, TimeBounds, Timestamp, ValueView,
-    WriteOp, limits, write_id,
+    Command, CommandError, ConflictResolution, CopyView, Flow, Mutation, MutationError, MutationResult,
+    NewVersion, Object, PatchPolicy, PreconditionFailed, Projection, Replies, Reply, Script, Sibling,
+    TimeBounds, Timestamp, ValueView, WriteOp, limits, write_id,
 };
 
 /// The number of writers in a key's state from which a new writer tries to remove the idle ones.
@@ -73,9 +73,9 @@ pub enum Freshness {
     },
 }
 
-/// The result of running the commands of a write. `T` describes the change, by default as an uncommitted version.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum CrdtOutcome<T = CrdtVersion> {
+/// The result of running the commands of a write.
+#[derive(Clone, Debug)]
+pub enum CrdtOutcome {
     /// The write could compact the metadata of earlier actors if the key were read from every owner. Apply it
     /// again with [`Freshness::Complete`] or [`Freshness::Partial`].
     WantsCompleteRead {
@@ -84,11 +84,19 @@ pub enum CrdtOutcome<T = CrdtVersion> {
     },
     /// The commands did not change the key.
     Unchanged(Replies),
-    Changed(T, Replies),
+    Changed(CrdtVersion, Replies),
+    /// The copy [stays open](CrdtWrite::set_open) for further commands.
+    Open(Box<CrdtWrite>, Replies),
 }
 
-/// The result of a CRDT write after [`Object::commit`].
-pub type CommandOutcome = CrdtOutcome<MutationResult>;
+/// The result of a CRDT write after [`Object::commit`]. See [`CrdtOutcome`] for the variants.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[allow(clippy::large_enum_variant, reason = "the large variant is the common case")]
+pub enum CommandOutcome {
+    WantsCompleteRead { is_overdue: bool },
+    Unchanged(Replies),
+    Changed(MutationResult, Replies),
+}
 
 /// A private copy of a CRDT key, on which the commands of one write run at a fixed time.
 ///
@@ -106,6 +114,10 @@ pub struct CrdtWrite {
     can_grow: bool,
     /// For a strict key, whether it had a value before the write.
     strict_existed: Option<bool>,
+    stays_open: bool,
+    /// Whether the key had a value when the copy was made.
+    had_value: bool,
+    flow: Flow,
 }
 
 /// A new version of a CRDT key that has no dot yet.
@@ -134,13 +146,32 @@ impl CrdtWrite {
         self.executor.read()
     }
 
+    /// Sets whether running commands returns this copy in [`CrdtOutcome::Open`], instead of a version to commit.
+    #[must_use]
+    pub fn set_open(self, stays_open: bool) -> Self {
+        Self { stays_open, ..self }
+    }
+
     /// Runs one command other than a script.
     ///
     /// # Errors
     /// Returns [`CommandError`] if the command does not apply to the current value, which is then unchanged.
     pub fn run(&mut self, command: &Command) -> Result<Reply, CommandError> {
         self.can_grow |= command.can_grow();
-        self.executor.run(command)
+        let has_value = self.executor.state.kind().is_some();
+        self.executor.run(command).inspect(|_| self.flow = self.flow.and(Flow::of(command, has_value)))
+    }
+
+    /// Returns the direction in which the commands so far have moved data.
+    #[must_use]
+    pub const fn flow(&self) -> Flow {
+        self.flow
+    }
+
+    /// Returns `true` if the key had a value when the copy was made.
+    #[must_use]
+    pub const fn had_value(&self) -> bool {
+        self.had_value
     }
 
     /// Runs all commands of `mutation`, and encodes the result. `interpret` runs a script and returns its
@@ -176,6 +207,7 @@ impl CrdtWrite {
         }
         let replies = self.run_commands(mutation, |_, _| Err(())).ok()?;
         if is_large
+            && !self.stays_open
             && self.executor.is_changed
             && self.executor.state.rewritten_bytes(self.patches) > max_bytes
         {
@@ -218,9 +250,42 @@ impl CrdtWrite {
         Ok(replies)
     }
 
-    /// Encodes the result of the commands.
+    /// Returns the outcome that asks for a read from every owner, if that would let the write compact the key's metadata.
+    fn wanted_read(&self) -> Option<CrdtOutcome> {
+        let earlier_counts = self.executor.earlier_counts;
+        let is_overdue = self.has_too_many_writers || earlier_counts >= MAX_EARLIER_COUNTS;
+        let wants_read = match self.freshness {
+            Freshness::Quorum => is_overdue || earlier_counts > 0,
+            Freshness::LocalQuorum => is_overdue,
+            Freshness::Partial | Freshness::Complete { .. } => false,
+        };
+        wants_read.then_some(CrdtOutcome::WantsCompleteRead { is_overdue })
+    }
+
+    /// Returns the size to which `mutation` may grow a collection, in bytes.
+    fn size_limit(&self, mutation: &Mutation) -> usize {
+        let replaces = matches!(&mutation.op, WriteOp::Commands(commands) if commands.len() > 1 && commands[0] == Command::Delete);
+        if !replaces || mutation.has_scripts() {
+            self.max_collection_bytes
+        } else if mutation.has_expiry_for_commands() {
+            // A restore, unlike a Redis command, has this form. It must write back a key that merges have grown.
+            limits::MAX_OBJECT_BYTES as usize
+        } else {
+            // The copy of a full collection can have more metadata. Three such versions can still be merged.
+            limits::MAX_COLLECTION_BYTES + 1_024
+        }
+    }
+
+    /// Encodes the result of the commands, unless the copy stays open.
     fn finish(self, mutation: &Mutation, replies: Replies) -> Result<CrdtOutcome, MutationError> {
-        let Self { executor, context, max_collection_bytes, patches, .. } = self;
+        let wanted_read = self.wanted_read();
+        let limit = self.size_limit(mutation);
+        if self.stays_open {
+            // Once it has returned replies, the write cannot start again.
+            let open = || Self { freshness: Freshness::Partial, max_collection_bytes: limit, ..self };
+            return Ok(wanted_read.unwrap_or_else(|| CrdtOutcome::Open(Box::new(open()), replies)));
+        }
+        let Self { executor, context, patches, .. } = self;
         // A strict key needs no record of deleted elements or counts, and deleting it twice changes nothing.
         let is_strict_delete = self.strict_existed.is_some() && executor.state.kind().is_none();
         if !executor.is_changed || is_strict_delete && self.strict_existed == Some(false) {
@@ -230,30 +295,13 @@ impl CrdtWrite {
                 Ok(CrdtOutcome::Unchanged(replies))
             };
         }
-        let is_overdue = self.has_too_many_writers || executor.earlier_counts >= MAX_EARLIER_COUNTS;
-        let wants_read = match self.freshness {
-            Freshness::Quorum => is_overdue || executor.earlier_counts > 0,
-            Freshness::LocalQuorum => is_overdue,
-            Freshness::Partial | Freshness::Complete { .. } => false,
-        };
-        if wants_read {
-            return Ok(CrdtOutcome::WantsCompleteRead { is_overdue });
+        if let Some(outcome) = wanted_read {
+            return Ok(outcome);
         }
         let WriteOrigin { actor, timestamp } = executor.origin;
         let NewState { content, expires_at_ms, kept } =
             if is_strict_delete { NewState::default() } else { executor.into_version(patches) };
         let bytes = content.as_ref().map_or(0, live_bytes);
-        let replaces =
-            matches!(&mutation.op, WriteOp::Commands(commands) if commands.first() == Some(&Command::Delete));
-        let limit = if !replaces || mutation.has_scripts() {
-            max_collection_bytes
-        } else if mutation.has_expiry_for_commands() {
-            // A restore, unlike a Redis command, has this form. It must write back a key that merges have grown.
-            limits::MAX_OBJECT_BYTES as usize
-        } else {
-            // The copy of a full collection can have more metadata. Three such versions can still be merged.
-            limits::MAX_COLLECTION_BYTES + 1_024
-        };
         if bytes > limit && self.can_grow {
             return Err(MutationError::TooLarge { limit: limit as u64 });
         }
@@ -345,6 +393,8 @@ impl Object {
         let context = self.context().clone();
         let random = new_version.random;
         Ok(CrdtWrite {
+            had_value: executor.state.kind().is_some(),
+            flow: Flow::None,
             executor,
             context,
             random,
@@ -354,6 +404,7 @@ impl Object {
             patches,
             can_grow: false,
             strict_existed: None,
+            stays_open: false,
         })
     }
 
@@ -380,6 +431,8 @@ impl Object {
         }
         Ok(CrdtWrite {
             strict_existed: Some(state.kind().is_some()),
+            had_value: state.kind().is_some(),
+            flow: Flow::None,
             executor: CommandExecutor {
                 ttl,
                 max_string_bytes,
@@ -392,6 +445,7 @@ impl Object {
             max_collection_bytes,
             patches: None,
             can_grow: false,
+            stays_open: false,
         })
     }
 
@@ -413,7 +467,9 @@ impl Object {
     pub fn commit(&self, outcome: CrdtOutcome, dot: Dot) -> CommandOutcome {
         match outcome {
             CrdtOutcome::WantsCompleteRead { is_overdue } => CommandOutcome::WantsCompleteRead { is_overdue },
-            CrdtOutcome::Unchanged(replies) => CommandOutcome::Unchanged(replies),
+            CrdtOutcome::Unchanged(replies) | CrdtOutcome::Open(_, replies) => {
+                CommandOutcome::Unchanged(replies)
+            }
             CrdtOutcome::Changed(CrdtVersion { actor, context, kept, sibling }, replies) => {
                 debug_assert_eq!(actor, dot.actor);
                 let (state, delta) = match sibling.is_patch() {
@@ -423,6 +479,26 @@ impl Object {
                 CommandOutcome::Changed(MutationResult { dot, context, state, delta }, replies)
             }
         }
+    }
+
+    /// Returns what a reader would see if `copy`, which began with this object, were committed under `dot`.
+    ///
+    /// # Errors
+    /// Returns [`MutationError`] if the commit would be rejected.
+    pub fn view_copy(
+        &self,
+        copy: &CrdtWrite,
+        dot: Dot,
+        projection: Option<&Projection>,
+    ) -> Result<CopyView, MutationError> {
+        let WriteOrigin { actor, timestamp } = copy.executor.origin;
+        let no_commands = Mutation::new(WriteOp::Commands(Vec::new()));
+        let outcome = copy.clone().set_open(false).finish(&no_commands, Replies::new())?;
+        let state = match self.commit(outcome, Dot { actor, ..dot }) {
+            CommandOutcome::Changed(result, _) => result.state,
+            CommandOutcome::Unchanged(_) | CommandOutcome::WantsCompleteRead { .. } => self.clone(),
+        };
+        Ok(CopyView::new(state, projection, timestamp.millis()))
     }
 
     /// Returns the state with a patch that supersedes the versions in `read`, except for the `kept` ones.

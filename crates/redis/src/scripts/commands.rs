@@ -6,13 +6,14 @@
 
 use bytes::Bytes;
 use gramme_api::Role;
+use gramme_base::ClusterVersion;
 use gramme_config::config::AUDIT_TARGET;
-use gramme_object::{Program, Script, parse_integer};
+use gramme_object::{Key, Program, Script, parse_integer};
 use gramme_resp::Version;
 use gramme_runtime::access::Permission;
 
-use super::ReadOnly;
 use super::store::{self, UserScripts};
+use super::{ReadOnly, declared_keys};
 use crate::error::{Outcome, coded, error, from_auth_error, not_an_integer, syntax};
 use crate::plan::{BarrierCommand, Plan};
 use crate::session::{Args, DATABASES, Session};
@@ -117,12 +118,15 @@ pub(crate) fn eval(args: &mut Args<'_>) -> Outcome<Plan> {
         false => (!args.session.may_write()).then_some(ReadOnly::User),
     };
     let is_resp3 = args.session.state.version == Version::Resp3;
-    let script = Script {
-        program: Program::Lua { source, keys, arguments },
-        is_resp3,
-        client: args.session.script_client(),
-    };
-    Ok(ScriptCommand::Eval { script, bucket: args.session.bucket(), read_only }.into())
+    let bucket = args.session.bucket();
+    let has_several_keys = keys.len() > 1;
+    let program = Program::Lua { source, keys, arguments };
+    let mut script = Script { program, is_resp3, client: args.session.script_client(), can_lock: false };
+    if has_several_keys && args.session.handle.shared.cluster_version() >= ClusterVersion::SECOND {
+        let keys = declared_keys(&args.session.key_types, &script, bucket);
+        script.can_lock = keys.len() > 1 && !keys.iter().any(Key::is_strict);
+    }
+    Ok(ScriptCommand::Eval { script, bucket, read_only }.into())
 }
 
 /// Handles an `EVALSHA` whose script [`resolve`] has not found.

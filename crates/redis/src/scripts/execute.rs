@@ -49,6 +49,7 @@ impl Executor<'_> {
         key: &Key,
         commands: &[&Command],
         read_only: Option<ReadOnly>,
+        releases_lock: bool,
     ) -> Result<ScriptRun, RequestError> {
         // The writes of a command such as `ZUNIONSTORE` can precede the steps of a transaction.
         let (plain, steps) =
@@ -59,7 +60,7 @@ impl Executor<'_> {
         let commands = shortened.as_deref().unwrap_or(commands);
         let mut run = match read_only {
             Some(reason) => self.run_on_snapshot(key, commands, reason).await?,
-            None => match self.write(key, commands).await {
+            None => match self.write(key, commands, releases_lock).await {
                 Ok(stored) => ScriptRun::Done { replies: stored.replies, context: stored.context },
                 Err(RequestError::Put(PutError::ReadOnly)) if commands.iter().copied().all(is_script) => {
                     self.run_on_snapshot(key, commands, ReadOnly::Bucket).await?
@@ -98,7 +99,7 @@ impl Executor<'_> {
         let mut runs = 0;
         loop {
             let object = self.get(key, projection.as_ref()).await?.object;
-            if let Some(version) = self.required_version() {
+            if let Some(version) = self.required_version(key) {
                 let checked = version.condition.check_write(&object);
                 checked.map_err(|changed| RequestError::Put(PutError::Rejected(changed.into())))?;
             }
@@ -161,12 +162,21 @@ impl Executor<'_> {
         }
     }
 
-    /// Runs a `SCRIPT` command, or a script without keys.
+    /// Runs a `SCRIPT` command, or a script whose key is not known.
     pub(crate) async fn run_script_command(&mut self, command: ScriptCommand) -> Outcome {
         let store = UserScripts::new(self.server, self.handle.client_id.clone(), self.connection_id);
         match command {
+            ScriptCommand::Eval { script, bucket, read_only } if script.can_lock && self.is_in_program() => {
+                self.run_remotely(script, bucket, read_only).await
+            }
             ScriptCommand::Eval { script, bucket, read_only } => {
-                self.run_keyless(script, bucket, read_only).await
+                let first_run =
+                    Script { can_lock: script.can_lock && self.locks.is_none(), ..script.clone() };
+                let can_lock = first_run.can_lock;
+                match self.run_keyless(first_run, bucket, read_only).await? {
+                    Reply::NullArray if can_lock => self.run_with_locks(script, bucket, read_only).await,
+                    reply => Ok(reply),
+                }
             }
             ScriptCommand::Load { source, may_write } => store.load(source, may_write).await.map(Reply::bulk),
             ScriptCommand::Exists(hashes) => {
@@ -184,7 +194,7 @@ impl Executor<'_> {
         }
     }
 
-    /// Runs a script without `KEYS` on this node. If it accesses a key, runs it again on that key.
+    /// Runs a script on this node. If it accesses a key, runs it again on that key.
     async fn run_keyless(
         &mut self,
         mut script: Script,
@@ -225,7 +235,7 @@ impl Executor<'_> {
 /// Joins the steps of a transaction, each of which holds one Redis command, into one script. Returns `None` if
 /// `commands` are not such steps.
 fn join_transaction(commands: &[&Command]) -> Option<Command> {
-    let Command::Script(Script { program: Program::Transaction { version, .. }, is_resp3, client }) =
+    let Command::Script(Script { program: Program::Transaction { version, .. }, is_resp3, client, .. }) =
         commands.first()?
     else {
         return None;
@@ -236,6 +246,7 @@ fn join_transaction(commands: &[&Command]) -> Option<Command> {
         program: Program::Transaction { commands: parts.concat(), version: *version },
         is_resp3: *is_resp3,
         client: *client,
+        can_lock: false,
     }))
 }
 
@@ -272,6 +283,7 @@ mod tests {
             },
             is_resp3: true,
             client: gramme_object::ScriptClient::default(),
+            can_lock: false,
         })
     }
 

@@ -28,12 +28,41 @@ pub(super) fn submit<T: 'static>(
     work: impl FnMut(&mut Attempt<'_>) -> Result<T, MutationError> + Send + 'static,
     done: impl FnOnce(Result<T, MutationError>) + Send + 'static,
 ) {
-    server.scripts.threads.submit(server, client, deadline, work, move |server, result| {
-        if matches!(result, Err(MutationError::ScriptTimeout { .. })) {
-            server.handle.shared.metrics.record_script_timeout();
-        }
-        done(result);
-    });
+    server
+        .scripts
+        .threads
+        .submit(server, client, deadline, work, move |server, result| done(count_timeout(server, result)));
+}
+
+fn count_timeout<T>(server: &Server, result: Result<T, MutationError>) -> Result<T, MutationError> {
+    if matches!(result, Err(MutationError::ScriptTimeout { .. })) {
+        server.handle.shared.metrics.record_script_timeout();
+    }
+    result
+}
+
+/// Runs `work` once on a thread that it may block. It starts before the result is awaited.
+pub(super) fn start_blocking<T, W>(
+    server: &Arc<Server>,
+    client: ScriptClient,
+    work: W,
+) -> impl Future<Output = Result<T, PutError>> + use<T, W>
+where
+    T: Send + 'static,
+    W: FnMut(&mut Attempt<'_>) -> Result<T, MutationError> + Send + 'static,
+{
+    let (sender, receiver) = oneshot::channel();
+    let done = move |server: &Server, result| drop(sender.send(count_timeout(server, result)));
+    server.scripts.threads.submit_blocking(server, client, default_deadline(), work, done);
+    receive(receiver)
+}
+
+fn default_deadline() -> Instant {
+    Instant::now() + Duration::from_millis(DEFAULT_TIMEOUT_MS.into())
+}
+
+async fn receive<T>(receiver: oneshot::Receiver<Result<T, MutationError>>) -> Result<T, PutError> {
+    receiver.await.map_err(|_| PutError::Overloaded)?.map_err(PutError::Rejected)
 }
 
 /// Runs `work` on a script thread, and waits for its result. `work` may run twice.
@@ -43,7 +72,6 @@ pub(super) async fn run<T: Send + 'static>(
     work: impl FnMut(&mut Attempt<'_>) -> Result<T, MutationError> + Send + 'static,
 ) -> Result<T, PutError> {
     let (sender, receiver) = oneshot::channel();
-    let deadline = Instant::now() + Duration::from_millis(DEFAULT_TIMEOUT_MS.into());
-    submit(server, client, deadline, work, move |result| drop(sender.send(result)));
-    receiver.await.map_err(|_| PutError::Overloaded)?.map_err(PutError::Rejected)
+    submit(server, client, default_deadline(), work, move |result| drop(sender.send(result)));
+    receive(receiver).await
 }

@@ -23,13 +23,14 @@ use crate::memory::RequestMemory;
 use crate::plan::{BarrierCommand, Fold, Plan};
 use crate::session::Session;
 
-/// Converts the plan of an `EVAL` to a step on its key. Returns other plans, and that of a script without a key, unchanged.
+/// Converts the plan of an `EVAL` to a step on its key. Returns other plans unchanged, including those of scripts without a
+/// key or with several.
 ///
 /// A script that accesses no key still runs on `KEYS[1]`, so that it does not divide its block.
 pub(crate) async fn locate(memory: &mut RequestMemory<'_>, plan: Plan, is_in_block: bool) -> Outcome<Plan> {
     let Plan::Barrier(barrier) = plan else { return Ok(plan) };
     let (script, bucket, read_only) = match *barrier {
-        BarrierCommand::Script(ScriptCommand::Eval { script, bucket, read_only }) => {
+        BarrierCommand::Script(ScriptCommand::Eval { script, bucket, read_only }) if !script.can_lock => {
             (script, bucket, read_only)
         }
         other => return Ok(other.into()),

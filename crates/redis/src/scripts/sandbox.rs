@@ -1,10 +1,11 @@
-//! Runs scripts and transactions on one key.
+//! Runs scripts and transactions, and the commands that they call.
 //!
 //! A command inside a script is planned by the same function as a client's command. Its steps then run against
-//! the private copy of the key, so every single-key command works without further code.
+//! the private copy of the key, so every single-key command works without further code. A script on several keys passes
+//! its plans to the connection instead (see `remote`).
 //!
 //! As in Redis, a script keeps its earlier writes after an error. A script that Redis would have completed
-//! must not be applied in part, however. A second key, an unsupported command or a lack of memory therefore
+//! must not be applied in part, however. An undeclared second key, an unsupported command or a lack of memory therefore
 //! *aborts* the script, which `pcall` cannot prevent, and undoes its writes. So does an unknown command, if the
 //! client's node runs a later release. An abort in a transaction undoes all its commands.
 //!
@@ -32,10 +33,11 @@ use super::commands::{self, Eval};
 use super::excerpt::{Coverage, PinnedInputs};
 use super::jobs::{self, Attempt};
 use super::messages::encode_result;
+use super::remote::{Call, RemoteKeys};
 use super::{ReadOnly, max_job_bytes};
 use crate::error::{Outcome, coded, error, escape_truncated, from_request_error, needs_upgrade, too_large};
 use crate::info::time_reply;
-use crate::plan::{Action, BarrierCommand, Derived, Effect, Entry, Plan, Query, as_ok};
+use crate::plan::{Action, BarrierCommand, Derived, Effect, Entry, Plan, Query, Step, as_ok};
 use crate::pubsub::PubSubCommand;
 use crate::scripts::threads::Budget;
 use crate::server::Server;
@@ -94,6 +96,8 @@ pub(super) enum Data<'a> {
     Copy(&'a mut CrdtWrite),
     /// The result of a get, and the reason that the script may not write.
     Snapshot(Option<&'a Entry>, ReadOnly),
+    /// Several locked keys, at their coordinators.
+    Remote(&'a RemoteKeys),
 }
 
 impl Data<'_> {
@@ -119,6 +123,14 @@ pub(super) struct Sandbox {
     pub(super) wanted_key: Option<Key>,
     /// Whether the running Lua script has accessed no key, and has not been replayed.
     may_replay: bool,
+    /// The keys that the running script has declared, if it can run again with locks on them.
+    lockable_names: Vec<Bytes>,
+    /// Whether the running script has reached one of those as its second key.
+    needs_locks: bool,
+    /// Whether the last script was aborted.
+    pub(super) is_aborted: bool,
+    /// The memory that a script may allocate, in bytes.
+    heap_bytes: usize,
     /// Whether the script runs only to find its key, and therefore logs nothing.
     pub(super) is_probe: bool,
     pub(super) coverage: Coverage,
@@ -147,6 +159,10 @@ impl Sandbox {
             key,
             wanted_key: None,
             may_replay: false,
+            lockable_names: Vec::new(),
+            needs_locks: false,
+            is_aborted: false,
+            heap_bytes: attempt.server.handle.shared.budget.script_heap as usize,
             is_probe: false,
             coverage: Coverage::Whole,
             pinned: None,
@@ -168,10 +184,14 @@ impl Sandbox {
         self.session.state.version = if script.is_resp3 { Version::Resp3 } else { Version::Resp2 };
         self.session.script_time_ms = match &data {
             Data::Copy(copy) => Some(copy.now_ms()),
-            Data::Snapshot(..) => {
+            Data::Snapshot(..) | Data::Remote(_) => {
                 Some(self.session.server.handle.shared.clock.unix_time().as_millis() as u64)
             }
         };
+        if let Data::Remote(_) = data {
+            // More of these scripts run at a time.
+            self.heap_bytes /= 2;
+        }
         self.client = script.client;
         self.budget.start_script();
         let mut host = ScriptHost {
@@ -185,7 +205,13 @@ impl Sandbox {
         };
         match &script.program {
             Program::Lua { source, keys, arguments } => {
+                host.sandbox.lockable_names = if script.can_lock { keys.clone() } else { Vec::new() };
                 let reply = host.run_lua(interpreter, source, keys, arguments, false);
+                host.sandbox.lockable_names.clear();
+                if std::mem::take(&mut host.sandbox.needs_locks) {
+                    host.sandbox.messages.clear();
+                    return Ok(Vec::new());
+                }
                 Ok(vec![host.sandbox.finish(reply)?])
             }
             Program::Transaction { commands, version } => {
@@ -211,10 +237,6 @@ impl Sandbox {
         self.session.server.handle.shared.max_value_bytes
     }
 
-    fn heap_bytes(&self) -> usize {
-        self.session.server.handle.shared.budget.script_heap as usize
-    }
-
     /// Encodes the result of a Lua script or of one command of a transaction, and enforces the job's limits.
     fn finish(&mut self, result: Result<Reply, Abort>) -> Result<Bytes, MutationError> {
         let limit = max_job_bytes(&self.session.server);
@@ -223,6 +245,7 @@ impl Sandbox {
             let limit = self.session.server.handle.shared.budget.max_collection_bytes() as u64;
             return Err(MutationError::TooLarge { limit });
         }
+        self.is_aborted = result.is_err();
         let messages = result.is_ok().then_some(std::mem::take(&mut self.messages));
         let reply = match result {
             Ok(reply) | Err(Abort::Host(reply)) => reply,
@@ -230,7 +253,7 @@ impl Sandbox {
             Err(Abort::ReplyTooLarge) => return Err(replies_too_large),
             Err(Abort::Memory) => self.too_large(&format!(
                 "the script needs more than {} bytes of memory; nothing was changed",
-                self.heap_bytes()
+                self.heap_bytes
             )),
             Err(abort @ Abort::Internal(_)) => internal_error(&abort),
         };
@@ -260,7 +283,8 @@ impl Sandbox {
             return Ok(());
         }
         if self.key.is_some() && !may_replay {
-            return Err(self.second_key());
+            self.needs_locks = self.lockable_names.iter().any(|name| name == key.key());
+            return Err(if self.needs_locks { Abort::Host(Reply::Null) } else { self.second_key() });
         }
         self.wanted_key = Some(key.clone());
         // The script runs again, so the client never sees the reply.
@@ -268,8 +292,14 @@ impl Sandbox {
     }
 
     fn second_key(&self) -> Abort {
-        let reason =
-            "a script can access only one key, which after WATCH is the watched one; nothing was changed";
+        let reason = match self.cluster_version {
+            ClusterVersion::FIRST => {
+                "a script can access only one key until `gramme plan upgrade`; nothing was changed"
+            }
+            _ => {
+                "a script on several keys must declare all of them in KEYS, and none can be strict; nothing was changed"
+            }
+        };
         Abort::Host(unsupported(&self.session, "eval|second-key", reason))
     }
 
@@ -346,7 +376,7 @@ impl ScriptHost<'_, '_> {
         self.may_write = !is_read_only && !flags.no_writes;
         let reply_bytes = max_job_bytes(&self.sandbox.session.server);
         let limits =
-            Limits { memory_bytes: self.sandbox.heap_bytes(), reply_bytes, is_quick: self.sandbox.is_quick };
+            Limits { memory_bytes: self.sandbox.heap_bytes, reply_bytes, is_quick: self.sandbox.is_quick };
         let version = self.sandbox.session.state.version;
         let seed = self.sandbox.reseed();
         self.pinned_time_calls = FIXED_TIME_CALLS;
@@ -378,6 +408,9 @@ impl ScriptHost<'_, '_> {
             }
             self.sandbox.messages.clear();
         }
+        if let Data::Remote(_) = self.data {
+            return interpreter.run(invocation, self);
+        }
         let seed = Some(planned_seed(self.sandbox.client, &invocation));
         self.planned_time_calls = FIXED_TIME_CALLS;
         let result = interpreter.run(Invocation { seed, ..invocation }, self);
@@ -394,7 +427,7 @@ impl ScriptHost<'_, '_> {
     ) -> Result<Vec<Bytes>, MutationError> {
         let before = match &self.data {
             Data::Copy(copy) => Some(CrdtWrite::clone(copy)),
-            Data::Snapshot(..) => None,
+            Data::Snapshot(..) | Data::Remote(_) => None,
         };
         let mut replies = Vec::with_capacity(commands.len());
         for words in commands {
@@ -474,6 +507,12 @@ impl ScriptHost<'_, '_> {
 
     fn run_plan(&mut self, name: &str, plan: Plan) -> Result<Reply, Abort> {
         match plan {
+            Plan::Steps(steps, fold) if let Data::Remote(remote) = self.data => {
+                self.check_remote(remote, steps.iter().map(|step| &step.key))?;
+                let commands = steps.iter().filter_map(|step: &Step| step.action.command());
+                let written_bytes = commands.map(Command::size).reduce(|sum, bytes| sum + bytes);
+                self.run_remote(remote, name, written_bytes, Call::Steps(steps, fold))
+            }
             Plan::Done(reply) if is_unsupported(&reply) => Err(Abort::Host(reply)),
             Plan::Done(reply) => Ok(reply),
             Plan::Steps(steps, fold) => {
@@ -483,6 +522,15 @@ impl ScriptHost<'_, '_> {
                 Ok(fold.apply(replies?))
             }
             Plan::Barrier(barrier) => match &*barrier {
+                BarrierCommand::Derive(derived) if let Data::Remote(remote) = self.data => {
+                    self.check_remote(remote, derived.keys())?;
+                    self.run_remote(
+                        remote,
+                        name,
+                        derived.destinations.first().map(|_| 0),
+                        Call::Derive(Arc::clone(derived)),
+                    )
+                }
                 BarrierCommand::Derive(derived) if matches!(self.sandbox.coverage, Coverage::Whole) => {
                     self.run_derived(name, derived)
                 }
@@ -499,6 +547,35 @@ impl ScriptHost<'_, '_> {
         }
     }
 
+    /// Aborts the script unless it has locked all `keys`.
+    fn check_remote<'k>(
+        &self,
+        remote: &RemoteKeys,
+        mut keys: impl Iterator<Item = &'k Key>,
+    ) -> Result<(), Abort> {
+        if keys.all(|key| remote.contains(key)) { Ok(()) } else { Err(self.sandbox.second_key()) }
+    }
+
+    /// Runs a command on locked keys. `written_bytes` is the size of its writes, or `None` if it only reads.
+    fn run_remote(
+        &mut self,
+        remote: &RemoteKeys,
+        name: &str,
+        written_bytes: Option<usize>,
+        call: Call,
+    ) -> Result<Reply, Abort> {
+        if let Some(bytes) = written_bytes {
+            if let Some(reason) = remote.read_only.or((!self.may_write).then_some(ReadOnly::Script)) {
+                return Ok(self.sandbox.deny(reason, name));
+            }
+            self.sandbox.written_bytes += bytes;
+        }
+        if self.sandbox.written_bytes > max_job_bytes(&self.sandbox.session.server) {
+            return Err(Abort::Memory);
+        }
+        if self.is_out_of_time() { Err(Abort::Timeout) } else { remote.call(call) }
+    }
+
     /// Adds a message to the script's result.
     fn publish(&mut self, name: &str, message: &Message) -> Result<Reply, Abort> {
         let sandbox = &mut *self.sandbox;
@@ -507,7 +584,10 @@ impl ScriptHost<'_, '_> {
             Data::Snapshot(_, reason @ (ReadOnly::Script | ReadOnly::User)) => {
                 return Ok(sandbox.deny(reason, name));
             }
-            Data::Snapshot(_, ReadOnly::Bucket) | Data::Copy(_) => {}
+            Data::Remote(RemoteKeys { read_only: Some(reason), .. }) => {
+                return Ok(sandbox.deny(*reason, name));
+            }
+            Data::Snapshot(_, ReadOnly::Bucket) | Data::Copy(_) | Data::Remote(_) => {}
         }
         message.encode_to(&mut sandbox.messages);
         if sandbox.reply_bytes + sandbox.messages.len() > max_job_bytes(&sandbox.session.server) {
@@ -542,6 +622,7 @@ impl ScriptHost<'_, '_> {
             _ if !self.may_write => return Ok(self.sandbox.deny(ReadOnly::Script, name)),
             Data::Snapshot(_, reason) => return Ok(self.sandbox.deny(*reason, name)),
             Data::Copy(copy) => &mut **copy,
+            Data::Remote(_) => unreachable!("the connection runs the steps on locked keys"),
         };
         // A string replaces the previous value, so it needs no additional memory.
         if !matches!(command, Command::Set { .. }) {
@@ -560,8 +641,8 @@ impl ScriptHost<'_, '_> {
     fn run_derived(&mut self, name: &str, derived: &Derived) -> Result<Reply, Abort> {
         derived.keys().try_for_each(|key| self.sandbox.check_key(key))?;
         let effect = derived.run_on_one(self.value());
-        let Effect { commands, reply } = effect.unwrap_or_else(Effect::from);
-        for command in commands {
+        let Effect { writes, reply } = effect.unwrap_or_else(Effect::from);
+        for command in writes.into_iter().flatten() {
             if let failed @ Reply::Error(_) = self.run_action(name, Action::Write(command, as_ok))? {
                 return Ok(failed);
             }
@@ -572,6 +653,7 @@ impl ScriptHost<'_, '_> {
     fn value(&mut self) -> Option<&Entry> {
         match &mut self.data {
             Data::Snapshot(entry, _) => *entry,
+            Data::Remote(_) => unreachable!("the connection runs the steps on locked keys"),
             Data::Copy(copy) => {
                 if self.entry.is_none() {
                     self.entry = copy.read().map(to_entry);

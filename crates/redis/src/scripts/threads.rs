@@ -9,6 +9,8 @@
 //! Users share the time of each pool equally. A user's share of the fast threads is divided among its connections, and
 //! that of the slow thread among its sources, so that an endless script delays the others only by the run in progress.
 //!
+//! A script on several keys waits for the network in each call, and cannot start again. It has a *blocking* thread instead.
+//!
 //! The limits count the thread's CPU time, so that a busy or paused machine does not fail short scripts.
 //!
 //! Threads start on demand, and exit when [`ScriptThreads`] is dropped. Neither they nor the queued jobs keep
@@ -35,10 +37,11 @@ const MAX_UNCHECKED_CHARGE: Duration = Duration::from_millis(100);
 const MAX_QUEUED_JOBS: usize = 4_096;
 const STACK_BYTES: usize = 8 << 20;
 
-/// The fast and slow script threads of a node. Each job can use the node's server, of type `S`.
+/// The script threads of a node. Each job can use the node's server, of type `S`.
 pub(crate) struct ScriptThreads<S: Send + Sync + 'static> {
     fast: Arc<Pool<S>>,
     slow: Arc<Pool<S>>,
+    blocking: Arc<Pool<S>>,
 }
 
 /// The resources with which a job runs once.
@@ -105,11 +108,11 @@ struct Queue<S> {
 }
 
 impl<S: Send + Sync + 'static> ScriptThreads<S> {
-    /// Creates the pools for `fast_threads` fast threads and one slow thread, without starting any thread.
-    pub(crate) fn new(fast_threads: usize) -> Self {
+    /// Creates the pools for `fast_threads` fast threads, one slow thread and `blocking_threads` blocking ones, without starting any thread.
+    pub(crate) fn new(fast_threads: usize, blocking_threads: usize) -> Self {
         let slow = Pool::new("script-slow", 1, SLOW_LIMITS, None);
         let fast = Pool::new("script", fast_threads, FAST_LIMITS, Some(Arc::clone(&slow)));
-        Self { fast, slow }
+        Self { fast, slow, blocking: Pool::new("script-keys", blocking_threads, SLOW_LIMITS, None) }
     }
 
     /// Runs `work` on a script thread, and passes its result to `done`. `work` may run twice.
@@ -120,9 +123,32 @@ impl<S: Send + Sync + 'static> ScriptThreads<S> {
         server: &Arc<S>,
         client: ScriptClient,
         deadline: Instant,
-        mut work: impl FnMut(&mut Attempt<'_, S>) -> Result<T, MutationError> + Send + 'static,
+        work: impl FnMut(&mut Attempt<'_, S>) -> Result<T, MutationError> + Send + 'static,
         done: impl FnOnce(&S, Result<T, MutationError>) + Send + 'static,
     ) {
+        self.fast.push(Job::new(client, deadline, work, done), server);
+    }
+
+    /// Like [`Self::submit`], for `work` that blocks and must run only once.
+    pub(crate) fn submit_blocking<T: 'static>(
+        &self,
+        server: &Arc<S>,
+        client: ScriptClient,
+        deadline: Instant,
+        work: impl FnMut(&mut Attempt<'_, S>) -> Result<T, MutationError> + Send + 'static,
+        done: impl FnOnce(&S, Result<T, MutationError>) + Send + 'static,
+    ) {
+        self.blocking.push(Job::new(client, deadline, work, done), server);
+    }
+}
+
+impl<S> Job<S> {
+    fn new<T: 'static>(
+        client: ScriptClient,
+        deadline: Instant,
+        mut work: impl FnMut(&mut Attempt<'_, S>) -> Result<T, MutationError> + Send + 'static,
+        done: impl FnOnce(&S, Result<T, MutationError>) + Send + 'static,
+    ) -> Self {
         let mut done = Some(done);
         let run = move |attempt: &mut Attempt<'_, S>| {
             let result = work(attempt);
@@ -136,8 +162,7 @@ impl<S: Send + Sync + 'static> ScriptThreads<S> {
             }
             true
         };
-        self.fast
-            .push(Job { deadline, run: Box::new(run), client: [client.user, client.connection] }, server);
+        Self { deadline, run: Box::new(run), client: [client.user, client.connection] }
     }
 }
 
@@ -145,6 +170,7 @@ impl<S: Send + Sync + 'static> Drop for ScriptThreads<S> {
     fn drop(&mut self) {
         self.fast.close();
         self.slow.close();
+        self.blocking.close();
     }
 }
 
@@ -343,7 +369,7 @@ mod tests {
 
     #[test]
     fn job_overtakes_queued_jobs_of_other_connections() {
-        let threads = ScriptThreads::new(1);
+        let threads = ScriptThreads::new(1, 1);
         let server = Arc::new(());
         let (sender, order) = std::sync::mpsc::channel();
         let gate = Arc::new(Mutex::new(()));

@@ -69,6 +69,8 @@ fn size(message: &PeerMessage) -> usize {
             .map(|row| size_of_val(row) + row.key.as_bytes().len() + row.context.encoded_len())
             .sum(),
         PeerMessage::Heartbeat(_)
+        | PeerMessage::Lock(_)
+        | PeerMessage::LockReply(_)
         | PeerMessage::ReadReply(_)
         | PeerMessage::ReadDigests(_)
         | PeerMessage::ScanIndex(_)

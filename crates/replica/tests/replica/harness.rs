@@ -397,6 +397,7 @@ impl Harness {
             match effect {
                 // Gossip has its own tests, and the simulator covers probes.
                 Effect::Send { message: PeerMessage::Gossip(_) | PeerMessage::Probe(_), .. }
+                | Effect::ProbeLink(_)
                 | Effect::Addresses { .. }
                 | Effect::StrictKeys(_)
                 | Effect::Users(_) => {}

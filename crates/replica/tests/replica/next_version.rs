@@ -21,7 +21,7 @@ const NEXT: ClusterVersion = ClusterVersion::TEST_NEXT;
 
 /// Delivers a put that B has forwarded.
 fn forward(harness: &mut Harness, request: u64, op: WriteOp, options: PutOptions) {
-    let put = Put { key: key(), mutation: Mutation::new(op), options, read_options: GetOptions::default() };
+    let put = Put::new(key(), Mutation::new(op), options, GetOptions::default());
     let forward = Forward {
         header: harness.header(),
         origin: B.0,
@@ -45,7 +45,7 @@ fn receive_new_property(receiver: &mut Harness) {
     };
     // Replace the version and the empty extension section.
     let old = &properties.records[0];
-    let record = [&[NEXT.0], &old[1..old.len() - 1], &[1, 1, 1]].concat();
+    let record = [&[NEXT.0], &old[1..old.len() - 1], &[2, 0, 1, 1]].concat();
     let message = PeerMessage::Properties(Properties { records: vec![record.into()] });
     receiver.step(Input::Message { from: C, id, message });
     receiver.commit_all();
@@ -62,7 +62,12 @@ fn new_features_are_refused_until_cluster_version_is_raised() {
         let with_option =
             ClientPut { options: PutOptions { test_next: true, ..options() }, ..client_put("v") };
         let program = Program::Transaction { commands: Vec::new(), version: RequiredVersion(NEXT) };
-        let block = Command::Script(Script { program, is_resp3: false, client: ScriptClient::default() });
+        let block = Command::Script(Script {
+            program,
+            is_resp3: false,
+            client: ScriptClient::default(),
+            can_lock: false,
+        });
         for put in [with_option, commands(vec![Command::Delete, Command::TestNext]), commands(vec![block])] {
             harness.put(1, put);
             let response = harness.take_response();

@@ -465,6 +465,7 @@ fn script_patches_fold_that_replaced_its_base() {
     let mut harness = owner_with(&base);
     harness.now += PAUSE_US;
     let script = Script {
+        can_lock: false,
         program: Program::Transaction {
             commands: Vec::new(),
             version: gramme_object::RequiredVersion::default(),

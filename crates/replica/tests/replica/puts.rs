@@ -230,12 +230,12 @@ fn put_is_resent_with_same_dot_at_later_epoch() {
 #[test]
 fn owner_coordinates_forwarded_put_once() {
     let mut harness = harness(3);
-    let put = Put {
-        key: key(),
-        mutation: Mutation::new(WriteOp::Put(Content::from_body(b"x"))),
-        read_options: GetOptions::default(),
-        options: options(),
-    };
+    let put = Put::new(
+        key(),
+        Mutation::new(WriteOp::Put(Content::from_body(b"x"))),
+        options(),
+        GetOptions::default(),
+    );
     let forward = Forward {
         header: harness.header(),
         origin: 2,

@@ -79,7 +79,7 @@ impl Owner {
         let key = self.key.clone();
         let mutation = Mutation::new(WriteOp::Commands(vec![INCREMENT]));
         let read_options = GetOptions { r: Quorum::One, ..GetOptions::default() };
-        let put = Put { key, mutation, options: options(), read_options };
+        let put = Put::new(key, mutation, options(), read_options);
         let header = self.header();
         let request = self.now;
         let timestamp = Timestamp(0);

@@ -17,6 +17,7 @@ use crate::peers::*;
 /// Returns a put with a script. In these tests, every script increments the key.
 pub(crate) fn script() -> ClientPut {
     let script = Script {
+        can_lock: false,
         program: Program::Transaction {
             commands: Vec::new(),
             version: gramme_object::RequiredVersion::default(),

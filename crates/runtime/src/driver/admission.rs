@@ -2,7 +2,8 @@
 //!
 //! A coordinator rejects the requests that exceed its limit, whichever client has caused the load. Requests therefore
 //! wait here first, in [`FairPool`]s. The permit travels with the request, so a canceled request counts for as long as the
-//! shard has it. No caller of the handle ever holds a permit, and pools are taken in one order, so waiting cannot deadlock.
+//! shard has it. Pools are taken in one order, so waiting cannot deadlock. Only the holder of a lock keeps its permit, which then
+//! covers its gets and puts, because the requests that have all other permits may be waiting for that lock.
 //!
 //! The data of a waiting request is charged to its connection. A connection has about one waiting request, because
 //! pipelines follow [`Admission::concurrency`].
@@ -64,6 +65,8 @@ pub(super) enum RequestPermit {
     Running { _permit: Permit<ClientId>, _load: LoadGuard },
     /// The permit of a request without a deadline, which ends with its last attempt.
     Patient { _share: Permit<ClientId>, _permit: Permit<ClientId>, _load: LoadGuard },
+    /// The permit of a get or put that is covered by the permit of its lock.
+    Locked { _load: LoadGuard },
     /// The permit of a listing page, which ends when the response is received.
     Page { _permit: Permit<ClientId> },
     /// The permit of any other request, which ends when the shard takes the request.
@@ -135,8 +138,16 @@ impl Admission {
     }
 
     /// Like [`Self::admit`], for a get or put whose timeout starts only when it is admitted.
-    pub(super) async fn admit_patient(&self, shard: usize, client: &ClientId) -> Option<RequestPermit> {
+    pub(super) async fn admit_patient(
+        &self,
+        shard: usize,
+        client: &ClientId,
+        request: &ClientRequest,
+    ) -> Option<RequestPermit> {
         let load = LoadGuard::new(&self.load);
+        if request.has_ticket() {
+            return Some(RequestPermit::Locked { _load: load });
+        }
         let mut timeout_ms = MAX_PATIENT_WAIT_MS + MIN_RUN_TIMEOUT_MS;
         let share = self.acquire(&self.patient, client, &mut timeout_ms).await?;
         let permit = self.acquire(&self.shards[shard].running, client, &mut timeout_ms).await?;
@@ -279,7 +290,7 @@ mod tests {
     async fn patient_requests_use_quarter_of_limit_and_wait_for_minute() {
         let admission = Admission::new(48, 1, 1);
         let client = user("a");
-        let admit = || admission.admit_patient(0, &client);
+        let admit = || admission.admit_patient(0, &client, &ClientRequest::Status);
         let running = Vec::from_iter(std::iter::from_fn(|| admit().now_or_never().flatten()));
         assert_eq!(running.len(), 12);
         let started_at = Instant::now();

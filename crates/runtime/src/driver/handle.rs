@@ -31,7 +31,7 @@ use super::disk_monitor::DiskMonitor;
 use super::frames::MessageQueues;
 use super::peers::PeerSnapshot;
 use super::read_queue::ReadPools;
-use super::request_queue::{self, RequestQueue};
+use super::request_queue::{self, Completion, RequestQueue};
 use super::scripts::ScriptRunner;
 use super::slow_requests::Subject;
 use super::stop::StopProgress;
@@ -490,33 +490,54 @@ impl Handle {
     /// coordinator or replicas are overloaded. `attempt` creates the request from the rest of the default timeout, in
     /// milliseconds.
     pub(crate) async fn request_patiently(&self, attempt: impl Fn(u32) -> ClientRequest) -> Option<Response> {
+        let response = self.complete_patiently(attempt).await?.response;
+        turns::yield_if_due().await;
+        Some(response)
+    }
+
+    /// Like [`Self::request_patiently`], but also returns the request's permit.
+    pub(super) async fn complete_patiently(
+        &self,
+        attempt: impl Fn(u32) -> ClientRequest,
+    ) -> Option<Completion> {
         let mut request = attempt(DEFAULT_TIMEOUT_MS);
         let operation = Operation::from_request(&request);
         let shard = self.queues.replica.shard_of(&request);
-        let Some(mut permit) = self.queues.admission.admit_patient(shard, &self.client_id).await else {
+        let Some(mut permit) = self.queues.admission.admit_patient(shard, &self.client_id, &request).await
+        else {
             self.shared.record_retries_exhausted(operation);
-            return Some(self.reject(&request));
+            return Some(Completion { response: self.reject(&request), permit: None });
         };
         let mut attempts = Attempts::start();
-        let response = loop {
+        loop {
             let sent =
                 request_queue::send_request(&self.queues.workers, shard, request, permit, self.interface)
                     .await?;
             // An overloaded node has not started the write.
             match &sent.response {
                 Response::Get(Err(error)) if error.is_overload() => {}
-                Response::Put(Err(error)) if error.retry_class() == RetryClass::Overloaded => {}
-                _ => break sent.response,
+                Response::Put(Err(error)) | Response::Lock(Err(error))
+                    if error.retry_class() == RetryClass::Overloaded => {}
+                _ => return Some(sent),
             }
             if !attempts.back_off().await {
                 self.shared.record_retries_exhausted(operation);
-                break sent.response;
+                return Some(sent);
             }
             request = attempt(attempts.timeout_ms);
             permit = sent.permit?;
-        };
-        turns::yield_if_due().await;
-        Some(response)
+        }
+    }
+
+    /// Sends a request that needs no admission, and whose response does not matter.
+    pub(super) fn notify(&self, request: ClientRequest) {
+        request_queue::enqueue(
+            &self.queues.workers,
+            self.queues.replica.shard_of(&request),
+            request,
+            None,
+            None,
+        );
     }
 
     /// Counts a request that was not admitted, and returns its response.
@@ -527,6 +548,7 @@ impl Handle {
                 return Response::ListKeys(Err(GetError::Overloaded));
             }
             ClientRequest::Put(_) => Response::Put(Err(PutError::Overloaded)),
+            ClientRequest::Lock(_) => Response::Lock(Err(PutError::Overloaded)),
             ClientRequest::Range(_) => Response::Range(Err(GetError::Overloaded)),
             ClientRequest::IndexQuery(_) => Response::IndexQuery(Err(GetError::Overloaded)),
             _ => Response::Get(Err(GetError::Overloaded)),

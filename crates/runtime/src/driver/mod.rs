@@ -10,6 +10,7 @@ mod disk;
 mod disk_monitor;
 mod frames;
 mod handle;
+mod locks;
 mod main_worker;
 mod peers;
 mod read_queue;
@@ -28,6 +29,7 @@ mod worker;
 
 pub use gramme_connections::ClientId;
 pub use handle::{Handle, Shared, StatsSnapshot};
+pub use locks::HeldLocks;
 pub use main_worker::ExitReason;
 pub use scripts::{ScriptCompletion, ScriptRunner};
 pub use start::{Driver, start};

@@ -70,11 +70,22 @@ pub(super) async fn send_request(
     permit: RequestPermit,
     interface: Option<Interface>,
 ) -> Option<Completion> {
+    enqueue(queues, shard, request, Some(permit), interface).await.ok()
+}
+
+/// Queues a request for a shard. The result fails if the node is shutting down.
+pub(super) fn enqueue(
+    queues: &[RequestQueue],
+    shard: usize,
+    request: ClientRequest,
+    permit: Option<RequestPermit>,
+    interface: Option<Interface>,
+) -> oneshot::Receiver<Completion> {
     let (to, response_rx) = oneshot::channel();
     let (worker, via) = WORKER.with_borrow(Clone::clone).unzip();
-    let reply = Reply { to, via, permit: Some(permit), interface };
-    queues[worker.unwrap_or(shard)].send(QueuedRequest { shard, request, reply }).ok()?;
-    response_rx.await.ok()
+    let reply = Reply { to, via, permit, interface };
+    drop(queues[worker.unwrap_or(shard)].send(QueuedRequest { shard, request, reply }));
+    response_rx
 }
 
 impl Reply {

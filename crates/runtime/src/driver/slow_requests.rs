@@ -36,6 +36,8 @@ impl Subject {
                 WriteOp::Touch => ("touch", &put.key, 0),
             },
             ClientRequest::Watch(..)
+            | ClientRequest::Lock(..)
+            | ClientRequest::Unlock(..)
             | ClientRequest::ListKeys(..)
             | ClientRequest::Properties(..)
             | ClientRequest::SetProperties { .. }

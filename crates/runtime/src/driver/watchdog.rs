@@ -48,7 +48,11 @@ impl StepLabel {
             Input::CancelWatch(_) => ("client", "CancelWatch"),
             Input::Message { message, .. } => ("message", message.name()),
             Input::Undelivered { .. } => ("undelivered", ""),
-            Input::PeerUp(_) | Input::PeerSuspect(_) | Input::PeerDown(_) => ("peer", ""),
+            Input::PeerUp(_)
+            | Input::PeerSuspect(_)
+            | Input::PeerDown(_)
+            | Input::LinkProbed { .. }
+            | Input::PeerSilent { .. } => ("peer", ""),
             Input::Loaded { .. } => ("loaded", ""),
             Input::Scanned { .. } => ("scanned", ""),
             Input::IndexRead { .. } | Input::Candidate(_) | Input::Verdict(_) => ("index", ""),

@@ -293,6 +293,7 @@ impl Worker {
                     queued.request,
                     ClientRequest::Get(_)
                         | ClientRequest::Put(_)
+                        | ClientRequest::Lock(_)
                         | ClientRequest::Range(_)
                         | ClientRequest::IndexQuery(_)
                         | ClientRequest::Watch(_)
@@ -497,6 +498,14 @@ impl Worker {
         match effect {
             Effect::Send { to, id, ttl_us, message } => {
                 inputs.extend(self.send(to, id.0, ttl_us, &message));
+            }
+            Effect::ProbeLink(peer) => {
+                let probed = self.peer_snapshot.connection(peer).map(Connection::probe);
+                inputs.extend(probed.map(|(packets, round_trip)| Input::LinkProbed {
+                    peer,
+                    packets,
+                    round_trip_us: round_trip.as_micros() as u64,
+                }));
             }
             Effect::Reply { request_id, mut response } => {
                 response.name_nodes(|node| self.shared.node_name(node));

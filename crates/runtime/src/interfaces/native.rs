@@ -250,6 +250,7 @@ pub(crate) fn to_reply(ring: u64, response: Response) -> Option<ClientMessage> {
             ClientMessage::PutReply(PutReply { ring, outcome: outcome.map(stored) })
         }
         Response::ListKeys(_)
+        | Response::Lock(_)
         | Response::Properties(_)
         | Response::SetProperties(_)
         | Response::Status(_)
@@ -314,7 +315,7 @@ mod tests {
             let source = Bytes::from_static(b"return 1");
             let program = Program::Lua { source, keys: Vec::new(), arguments: Vec::new() };
             let client = ScriptClient { user, ..ScriptClient::default() };
-            Command::Script(Script { program, is_resp3: false, client })
+            Command::Script(Script { program, is_resp3: false, client, can_lock: false })
         };
         let put = client::Put {
             origin: 1,

@@ -43,6 +43,8 @@ impl Operation {
             ClientRequest::IndexQuery(_) => Self::index_query,
             ClientRequest::Properties { .. }
             | ClientRequest::Watch(_)
+            | ClientRequest::Lock(_)
+            | ClientRequest::Unlock(_)
             | ClientRequest::SetProperties { .. }
             | ClientRequest::RecoveryStatus
             | ClientRequest::AcceptDataLoss
@@ -87,11 +89,13 @@ impl Outcome {
         let of_admin = |failed: bool| if failed { Self::error } else { Self::ok };
         match response {
             Response::Get(Err(error)) if is_redis && error.is_overload() => Self::retried,
-            Response::Put(Err(error)) if is_redis && error.retry_class() == RetryClass::Overloaded => {
+            Response::Put(Err(error)) | Response::Lock(Err(error))
+                if is_redis && error.retry_class() == RetryClass::Overloaded =>
+            {
                 Self::retried
             }
             Response::Put(Err(PutError::Rejected(MutationError::ClockSkew))) => Self::error,
-            Response::Put(Err(error)) => of_class(error.retry_class()),
+            Response::Put(Err(error)) | Response::Lock(Err(error)) => of_class(error.retry_class()),
             Response::Get(result) => of_read(result.as_ref().err()),
             Response::ListKeys(result) => of_read(result.as_ref().err()),
             Response::IndexQuery(result) => of_read(result.as_ref().err()),
@@ -104,6 +108,7 @@ impl Outcome {
             Response::Plan(result) => of_admin(result.is_err()),
             Response::EstimateDataLoss(result) => of_admin(result.is_err()),
             Response::Put(Ok(_))
+            | Response::Lock(Ok(_))
             | Response::Status(_)
             | Response::RecoveryStatus(_)
             | Response::Accepted

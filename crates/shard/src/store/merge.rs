@@ -473,6 +473,9 @@ impl ShardStore {
             old.staged.map_or(level, |(_, staged)| staged.max(level)).max(min_level(hashed_key));
         let sequence = cx.commit(changes, visible_level, priority);
         self.cache.stage(hashed_key, CachedObject { staged: Some((sequence, visible_level)), ..new });
+        if hashed_key.key.is_crdt() {
+            self.recent_changes.record(hashed_key.hash, cx.now.monotonic);
+        }
         if planted!(WakeAtStage) {
             self.watched.notify(cx, hashed_key.hash);
         }

@@ -20,6 +20,7 @@ mod merge;
 mod ownership;
 mod page;
 mod partition;
+mod recent_changes;
 mod record;
 mod retired;
 mod strict;
@@ -95,6 +96,7 @@ pub struct ShardStore {
     bytes: i64,
     cache: ObjectCache,
     pages: StagedPages,
+    recent_changes: recent_changes::RecentChanges,
     watched: Watched,
     pub indexes: ShardIndexes,
     scans: BTreeMap<u64, PendingScan>,
@@ -160,6 +162,7 @@ impl ShardStore {
             bytes: 0,
             cache: ObjectCache::new(seed),
             pages: StagedPages::default(),
+            recent_changes: recent_changes::RecentChanges::default(),
             watched: Watched::default(),
             indexes,
             scans: BTreeMap::new(),
@@ -248,6 +251,11 @@ impl ShardStore {
         let owned = self.owned(PartitionId::from_hash(hash, self.depth))?;
         let number = gramme_merkle::leaf_of(hash.0 << self.depth, self.leaf_bits);
         owned.check_eligible().is_ok().then(|| owned.leaf(number).sum)
+    }
+
+    /// Returns a time after which no CRDT key with `hash` has changed on this node.
+    pub fn unchanged_since(&self, hash: KeyHash) -> Instant {
+        self.recent_changes.unchanged_since(hash)
     }
 
     /// Returns the totals of the hints held for each target node.

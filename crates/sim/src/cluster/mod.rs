@@ -4,7 +4,7 @@
 //! but one are healed, that node keeps a permanent fault, and every client must complete its work within a
 //! time limit (liveness). Finally all faults that can be healed are healed, every key is read from all its
 //! replicas, and the replicas are compared. Half of the runs end with a race on a new cluster (`race.rs`).
-//! Every run also checks availability on a new cluster (`availability.rs`).
+//! Every run also checks transactions and availability on new clusters (`transactions.rs`, `availability.rs`).
 
 mod availability;
 mod clones;
@@ -29,6 +29,7 @@ mod slowdown;
 mod split_brain;
 mod strict;
 mod traffic;
+mod transactions;
 mod upgrade;
 mod versions;
 mod views;
@@ -50,6 +51,7 @@ use self::pending::{
 };
 use self::slowdown::{ReaderPool, Slowdown};
 use self::strict::StrictWorkload;
+pub use self::transactions::check_transactions;
 use self::upgrade::Upgrade;
 use self::versions::Versions;
 use self::watchers::Watchers;
@@ -262,6 +264,7 @@ pub fn run(settings: Settings) -> Outcome {
         cluster.read_all();
         cluster.assert_routed_puts_atomic();
         cluster.assert_routed_puts_atomic_per_site();
+        cluster.assert_transactions();
         cluster.assert_concurrent_layers_merge();
         cluster.assert_watchers_are_woken();
     }

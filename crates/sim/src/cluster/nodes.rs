@@ -393,6 +393,18 @@ impl Cluster {
         }
     }
 
+    /// Reports a counter of packets that stands still while `peer` is stopped, paused or cut off, but not while it is slow.
+    fn probe_link(&mut self, (node, shard): (usize, usize), peer: NodeId) {
+        let other = super::node_of(peer);
+        if !self.network.is_connected(node, other) {
+            return;
+        }
+        let is_running = self.nodes[other].replica.is_some() && self.nodes[other].frozen.is_none();
+        let packets = if is_running && self.network.is_open(node, other) { self.now } else { 0 };
+        let round_trip_us = 2 * self.network.link(node, other).config.latency_us;
+        self.input_at(node, shard, Input::LinkProbed { peer, packets, round_trip_us });
+    }
+
     fn run_effects(&mut self, node: usize, shard: usize, effects: &mut Vec<Effect>) {
         let run_id = self.nodes[node].run_id;
         self.check_cluster_version(node);
@@ -403,6 +415,7 @@ impl Cluster {
                     self.check_message_version(node, &message);
                     self.send((node, shard), to, id, message);
                 }
+                Effect::ProbeLink(peer) => self.probe_link((node, shard), peer),
                 Effect::Reply { request_id, response } => self.reply(request_id, response),
                 Effect::Load { load, hashed_key } => {
                     let result = self.nodes[node].disk.load(&hashed_key);

@@ -143,7 +143,7 @@ enum Activity {
 
 /// An event during a race that affects the coordinator of the string, and that does not excuse a second one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Disturbance {
+pub(super) enum Disturbance {
     None,
     /// The node is restarted as planned. It has no clients.
     Restart(usize),
@@ -368,7 +368,7 @@ impl Cluster {
             race.string_type = STRICT_TYPE;
         }
         if is_disturbed {
-            race.disturbance = cluster.prepare_disturbance(&mut race);
+            race.disturbance = cluster.prepare_disturbance(&race.key_of(Kind::String), &mut race.rng);
         }
         self.run_race(cluster, race);
     }
@@ -442,9 +442,10 @@ impl Cluster {
         self.owners_of(key)[0]
     }
 
-    fn prepare_disturbance(&mut self, race: &mut Race) -> Disturbance {
-        let coordinator = self.coordinator_of(&race.key_of(Kind::String));
-        match race.rng.random_range(0..4) {
+    /// Chooses a disturbance for the coordinator of `key`, which [`Self::disturb`] then begins.
+    pub(super) fn prepare_disturbance(&mut self, key: &Key, rng: &mut Rng) -> Disturbance {
+        let coordinator = self.coordinator_of(key);
+        match rng.random_range(0..4) {
             0 => {
                 let other = self.break_link(coordinator, 10 * END_TIMEOUT_US);
                 self.run_until(self.now + DETECTION_DELAY_US.end + 1_000_000);
@@ -455,6 +456,14 @@ impl Cluster {
                 Disturbance::Layout
             }
             _ => Disturbance::Restart(coordinator),
+        }
+    }
+
+    pub(super) fn disturb(&mut self, disturbance: Disturbance) {
+        match disturbance {
+            Disturbance::Restart(node) => self.request_stop(node),
+            Disturbance::Layout => _ = self.release(),
+            Disturbance::None | Disturbance::BrokenLink(..) | Disturbance::SiteRestart(_) => {}
         }
     }
 
@@ -528,10 +537,8 @@ impl Cluster {
         let is_restart = matches!(race.disturbance, Disturbance::Restart(_) | Disturbance::SiteRestart(_));
         let max_operations = if is_restart { MAX_RESTART_OPERATIONS } else { MAX_OPERATIONS };
         loop {
-            match disturb_at.take_if(|at| *at <= self.now).map(|_| race.disturbance) {
-                Some(Disturbance::Restart(node)) => self.request_stop(node),
-                Some(Disturbance::Layout) => _ = self.release(),
-                _ => {}
+            if disturb_at.take_if(|at| *at <= self.now).is_some() {
+                self.disturb(race.disturbance);
             }
             if let Disturbance::SiteRestart(site) = race.disturbance {
                 self.restart_site(&mut race, site);
@@ -659,7 +666,12 @@ impl Cluster {
     }
 
     /// Returns `true` if `node` has considered all members alive from `start` until now, unless `disturbance` affects them.
-    fn has_trusted_peers_since(&mut self, node: usize, start: u64, disturbance: Disturbance) -> bool {
+    pub(super) fn has_trusted_peers_since(
+        &mut self,
+        node: usize,
+        start: u64,
+        disturbance: Disturbance,
+    ) -> bool {
         let is_affected = |peer: usize| match disturbance {
             Disturbance::None | Disturbance::Layout => false,
             Disturbance::Restart(restarted) => peer == restarted,

@@ -93,6 +93,8 @@ pub enum ReplicaStatus {
     MissingLayers,
     /// The replica has not finished building the secondary index, or has not received its definition.
     IndexBuilding,
+    /// The replica does not coordinate the key, or the read must wait for a lock or for earlier writes.
+    Busy,
     /// A replica failure status that was added in a later software version and that this version does not
     /// recognize.
     Failed,
@@ -149,6 +151,7 @@ gramme_base::enums! {
         HintsFull = 14,
         MissingLayers = 15,
         IndexBuilding = 16,
+        Busy = 17,
         Failed = 255,
     } | Failed
     Durability { Synced = 1, Buffered = 2 }

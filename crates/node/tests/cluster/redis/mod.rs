@@ -14,6 +14,7 @@ mod replies;
 mod scripts;
 mod strict_keys;
 pub(super) mod strict_lock;
+mod transactions;
 
 use gramme_testkit::TestCluster;
 use gramme_testkit::redis::RawClient;

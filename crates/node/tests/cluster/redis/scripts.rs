@@ -163,12 +163,12 @@ fn used_script_stays_known(
     clients.iter_mut().try_for_each(|client| client.expect(&call, "-NOSCRIPT "))
 }
 
-/// Checks that a script or a watched transaction that uses a second key fails and changes nothing.
+/// Checks that a script that uses an undeclared second key fails and changes nothing.
 fn second_key(client: &mut RawClient) -> anyhow::Result<()> {
     let unchanged = |client: &mut RawClient| client.expect("MGET first second", "*2|$1|1|$1|2|");
     client.expect("MSET first 1 second 2", "+OK|")?;
     for (access, keys) in [
-        ("redis.call('SET', KEYS[2], 'changed')", "2 first second"),
+        ("redis.call('SET', KEYS[2], 'changed') redis.call('GET', 'third')", "2 first second"),
         ("redis.call('GET', 'second')", "1 first"),
         ("redis.call('DEL', KEYS[1], 'second')", "1 first"),
         ("redis.call('RENAME', KEYS[1], 'second')", "1 first"),
@@ -179,10 +179,6 @@ fn second_key(client: &mut RawClient) -> anyhow::Result<()> {
         unchanged(client).context(access)?;
     }
     client.expect(&eval("redis.call('DEL', 'first') redis.call('DEL', 'second')", "0"), "-UNSUPPORTED ")?;
-    client.expect("WATCH first second", "-UNSUPPORTED ")?;
-    let replies = client.query("UNWATCH\nWATCH first\nMULTI\nDEL first\nDEL second\nEXEC")?;
-    ensure!(replies.contains("|-UNSUPPORTED "), "{replies}");
-    unchanged(client)?;
     let aborted = eval("redis.call('GET', KEYS[1]) redis.call('GET', 'second')", "1 first");
     let replies = client.query(&format!("MULTI\nDEL first\n{aborted}\nINCR first\nEXEC"))?;
     ensure!(replies.matches("|-UNSUPPORTED ").count() == 3, "{replies}");
@@ -214,8 +210,10 @@ fn any_key(client: &mut RawClient) -> anyhow::Result<()> {
         client.expect(&format!("WATCH used\nMULTI\n{double}\nEXEC"), "+OK|+OK|+QUEUED|*1|:26|")?;
         // The script is part of the block's transaction on the key, so its abort discards the other command.
         let aborted = eval(&format!("redis.call('GET', {name}) redis.call('GET', 'second')"), keys);
+        // With several declared keys, it discards the whole block.
+        let reply = if keys.starts_with('2') { "-UNSUPPORTED " } else { "*2|-UNSUPPORTED " };
         client
-            .expect(&format!("MULTI\nDEL used\n{aborted}\nEXEC"), "+OK|+QUEUED|+QUEUED|*2|-UNSUPPORTED ")?;
+            .expect(&format!("MULTI\nDEL used\n{aborted}\nEXEC"), &format!("+OK|+QUEUED|+QUEUED|{reply}"))?;
         client.expect("GET used", "$2|26|")?;
     }
     let keyless = eval("return 7", "1 unused");

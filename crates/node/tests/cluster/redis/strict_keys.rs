@@ -217,15 +217,15 @@ fn commands_on_several_keys_work(client: &mut RawClient) -> anyhow::Result<()> {
         ("ZDIFF 2 z s\nZINTERCARD 2 z s\nZUNION 2 z p", "*1|$1|a|:1|-WRONGTYPE"),
         ("ZDIFF 2 none z\nZDIFF 3 z none s\nZINTERCARD 3 z s none", "*0|*1|$1|a|:0|"),
         ("ZINTER 2 z z WEIGHTS 2 3 WITHSCORES", "*4|$1|a|$1|5|$1|b|$2|25|"),
-        ("SUNIONSTORE s s none", "-UNSUPPORTED 'sunionstore|destination-is-source'"),
+        ("SUNIONSTORE s s lock:none", "-UNSUPPORTED 'sunionstore|destination-is-source'"),
         ("SUNIONSTORE lock:s s none\nSCARD lock:s", ":2|:2|"),
         ("MULTI\nZINTERSTORE out 2 z s\nZSCORE out b\nEXEC", "+OK|+QUEUED|+QUEUED|*2|:1|$1|6|"),
-        ("COPY s out", "-UNSUPPORTED 'copy|without-replace'"),
+        ("COPY s lock:out", "-UNSUPPORTED 'copy|without-replace'"),
         ("COPY s out REPLACE\nSCARD out", ":1|:2|"),
         ("SINTERSTORE out s none\nEXISTS out", ":0|:0|"),
-        ("MSETEX 2 a 1 b 2", "-UNSUPPORTED 'msetex|second-key'"),
+        ("MSETEX 2 a 1 lock:b 2", "-UNSUPPORTED 'msetex|second-key'"),
         ("HSETEX h EX 9 FIELDS 1 f v", "-UNSUPPORTED 'hsetex|ex'"),
-        ("SMOVE s out b", "-UNSUPPORTED 'smove|second-key'"),
+        ("SMOVE s lock:out b", "-UNSUPPORTED 'smove|second-key'"),
         ("EVAL return_SP_redis.call('zunion',2,'z','s') 1 z", "-UNSUPPORTED 'eval|second-key'"),
         ("COMMAND GETKEYS ZUNIONSTORE a 2 b c WEIGHTS 1 2", "*3|$1|a|$1|b|$1|c|"),
     ] {
@@ -247,9 +247,10 @@ fn stored_result_does_not_cross_barrier(client: &mut RawClient) -> anyhow::Resul
         let queued = "+QUEUED|".repeat(commands.len());
         client.expect(&format!("MULTI\n{}\nEXEC", commands.join("\n")), &format!("+OK|{queued}{replies}"))
     };
-    block(&[first, second, "EXPIRE first 99"], "-UNSUPPORTED 'exec|stored-result'")?;
-    block(&[first, "SINTERSTORE second first s"], "-UNSUPPORTED 'exec|stored-result'")?;
+    block(&[first, second, "EXPIRE first 99", "DEL lock:x"], "-UNSUPPORTED 'exec|stored-result'")?;
+    block(&[first, "SINTERSTORE lock:second first s"], "-UNSUPPORTED 'exec|stored-result'")?;
     block(&["EXISTS first second"], "*1|:0|")?;
+    block(&[first, "SINTERSTORE second first s", "EXPIRE first 99"], "*3|:2|:2|:1|")?;
     block(&[first, "EXPIRE first 99", second, "PERSIST second"], "*4|:2|:1|:2|:0|")?;
     block(&["SUNIONSTORE first z none", "DEL first"], "*2|-WRONGTYPE")?;
     // An aborted script discards the commands after the STORE.
