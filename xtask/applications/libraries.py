@@ -1,11 +1,13 @@
 """Runs Python libraries from concurrent clients, and prints the results. Usage: libraries.py HOST:PORT..."""
 import sys
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from uuid import uuid4
 
 import limits
 from django.conf import settings
-from django.core.cache import caches
+from django.core.cache import BaseCache, caches
 from redis import Redis
 from redis.exceptions import LockNotOwnedError
 
@@ -72,6 +74,49 @@ def fixed_window():
     print("limits: allowed", sum(allowed), "remaining", remaining, "after clear", connect(URLS[0]).hit(limit, RUN))
 
 
+def django_redis_smove() -> None:
+    waiting, claimed = f"{RUN}:waiting", f"{RUN}:claimed"
+    caches[URLS[0]].sadd(waiting, *range(ROUNDS))
+
+    def connect(url: str) -> tuple[BaseCache, Iterator[int]]:
+        return caches[url], iter(range(ROUNDS))
+
+    moved = concurrently(connect, lambda client: client[0].smove(waiting, claimed, next(client[1])))
+    cache = caches[URLS[-1]]
+    print("django-redis smove: moved", sum(moved), "waiting", cache.scard(waiting), "claimed", cache.scard(claimed))
+
+
+def sliding_window() -> None:
+    def connect(url: str) -> limits.strategies.RateLimiter:
+        return limits.strategies.SlidingWindowCounterRateLimiter(limits.storage.storage_from_string(url))
+
+    allowed = concurrently(connect, lambda limiter: limiter.hit(limits.parse("40/hour"), RUN, "sliding"))
+    print("limits, sliding window counter: allowed", sum(allowed))
+
+
+def limiter_on_two_keys() -> None:
+    """Counts a request for its user and for all users, unless either limit is reached."""
+    script = """
+        for i, key in ipairs(KEYS) do
+            if tonumber(redis.call('GET', key) or 0) >= tonumber(ARGV[i]) then return 0 end
+        end
+        for _, key in ipairs(KEYS) do
+            redis.call('INCR', key)
+            redis.call('EXPIRE', key, 3600, 'NX')
+        end
+        return 1"""
+
+    def connect(url: str) -> Callable[[], int]:
+        keys = [f"{RUN}:user:{uuid4().hex}", f"{RUN}:all"]
+        return partial(Redis.from_url(url).register_script(script), keys, [10, 40])
+
+    allowed = concurrently(connect, lambda hit: hit())
+    print("limiter on two keys: allowed", sum(allowed), "count", int(Redis.from_url(URLS[-1]).get(f"{RUN}:all")))
+
+
 redis_py_lock()
 django_redis()
+django_redis_smove()
 fixed_window()
+sliding_window()
+limiter_on_two_keys()
