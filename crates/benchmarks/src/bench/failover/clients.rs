@@ -36,6 +36,8 @@ pub(super) struct Outcome {
     pub(super) requests: usize,
     pub(super) errors: Vec<String>,
     pub(super) p99_ms: f64,
+    /// The longest read or plain write from the instant of the fault on. It is infinite if one has failed.
+    pub(super) max_plain_ms: f64,
 }
 
 impl fmt::Display for Outcome {
@@ -47,45 +49,73 @@ impl fmt::Display for Outcome {
 
 #[derive(Clone, Copy)]
 pub(super) enum Workload {
-    /// The commands of [`random_command`].
-    Redis { hashes: usize },
+    Redis {
+        hashes: usize,
+    },
     /// Reads and transactions, with the same share of writes.
     Etcd,
 }
 
-/// Returns a read, a plain write, or one of three writes that need the key's coordinator or proposer.
-pub(super) fn random_command(hashes: usize) -> String {
-    let key = rand::random_range(0..hashes);
-    match rand::random_range(0..5) {
-        0 => format!("HGET hash:{key} version"),
-        1 => format!("SET string:{key} {}", random_value()),
-        2 => format!("HSET hash:{key} version {}", rand::random::<u32>()),
-        3 => format!("INCR counter:{}", key % HOT_KEYS),
-        _ => format!("SET lock:{} holder NX PX 1000", key % HOT_KEYS),
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Request {
+    Read,
+    Set,
+    Update,
+    Increment,
+    Lock,
+    /// A block on the same two keys as all others.
+    Block,
+}
+
+impl Request {
+    const COMMANDS: [Self; 5] = [Self::Read, Self::Set, Self::Update, Self::Increment, Self::Lock];
+
+    fn random() -> Self {
+        Self::COMMANDS.get(rand::random_range(0..=Self::COMMANDS.len())).copied().unwrap_or(Self::Block)
+    }
+
+    fn commands(self, hashes: usize) -> String {
+        let key = rand::random_range(0..hashes);
+        match self {
+            Self::Read => format!("HGET hash:{key} version"),
+            Self::Set => format!("SET string:{key} {}", random_value()),
+            Self::Update => format!("HSET hash:{key} version {}", rand::random::<u32>()),
+            Self::Increment => format!("INCR counter:{}", key % HOT_KEYS),
+            Self::Lock => format!("SET lock:{} holder NX PX 1000", key % HOT_KEYS),
+            Self::Block => "MULTI\nINCR orders\nINCR items\nEXEC".to_owned(),
+        }
     }
 }
 
-/// A connection, as a function that sends one random request and waits for its reply.
-type Connection = Box<dyn FnMut() -> anyhow::Result<()> + Send>;
+/// Returns a read, a plain write, or one of three writes that need the key's coordinator or proposer.
+pub(super) fn random_command(hashes: usize) -> String {
+    Request::COMMANDS[rand::random_range(0..Request::COMMANDS.len())].commands(hashes)
+}
+
+/// A connection, as a function that sends a request for a random key and waits for its reply.
+type Connection = Box<dyn FnMut(Request) -> anyhow::Result<()> + Send>;
 
 impl Workload {
     fn connect(self, address: &str) -> anyhow::Result<Connection> {
         match self {
             Self::Redis { hashes } => {
                 let mut client = RawClient::connect(Endpoint::from(address).with_timeout(TIMEOUT))?;
-                Ok(Box::new(move || -> anyhow::Result<()> {
-                    let command = random_command(hashes);
+                Ok(Box::new(move |request: Request| -> anyhow::Result<()> {
+                    let command = request.commands(hashes);
                     let reply = client.query(&command)?;
-                    ensure!(reply.starts_with(['+', ':', '$']), "{command:.16}: {reply}");
+                    ensure!(
+                        reply.starts_with(['+', ':', '$']) && !reply.contains("|-"),
+                        "{command:.16}: {reply}"
+                    );
                     Ok(())
                 }))
             }
             Self::Etcd => {
                 let mut client = EtcdClient::with_timeout(address, TIMEOUT)?;
-                Ok(Box::new(move || {
+                Ok(Box::new(move |request| {
                     let key = rand::random::<u64>().to_string();
-                    match rand::random_range(0..5) {
-                        0 => client.get(&key).map(drop),
+                    match request {
+                        Request::Read => client.get(&key).map(drop),
                         _ => client.swap(&key, None, "value").map(drop),
                     }
                 }))
@@ -107,12 +137,19 @@ impl Workload {
         send_until(&pools, Instant::now() + schedule.warm_up);
         inject_fault()?;
         let measured_from = Instant::now() + DETECTION_TIME;
-        let mut completions = send_until(&pools, measured_from + schedule.measurement);
+        let all = send_until(&pools, measured_from + schedule.measurement);
+        let plain = all.iter().filter(|(request, _)| matches!(request, Request::Read | Request::Set));
+        let duration_ms = |(_, completion): &(Request, Completion)| match completion.error {
+            None => completion.latency.as_secs_f64() * 1_000.0,
+            Some(_) => f64::INFINITY,
+        };
+        let max_plain_ms = plain.map(duration_ms).fold(0.0, f64::max);
+        let mut completions = Vec::from_iter(all.into_iter().map(|(_, completion)| completion));
         completions.retain(|completion| completion.started_at >= measured_from);
         let [_, p99_ms, ..] = quantiles(completions.iter());
         let requests = completions.len();
         let errors = completions.into_iter().filter_map(|completion| completion.error).collect();
-        Ok(Outcome { requests, errors, p99_ms })
+        Ok(Outcome { requests, errors, p99_ms, max_plain_ms })
     }
 }
 
@@ -125,17 +162,17 @@ struct Pool<'a> {
 
 impl Pool<'_> {
     /// Sends one request. A failure closes the connection, because a late reply could follow.
-    fn request(&self) -> anyhow::Result<()> {
+    fn request(&self, request: Request) -> anyhow::Result<()> {
         let idle = self.idle.lock().pop();
         let mut connection = idle.map_or_else(|| self.workload.connect(self.address), Ok)?;
-        connection()?;
+        connection(request)?;
         self.idle.lock().push(connection);
         Ok(())
     }
 }
 
 /// Starts requests until `end`, and waits for all of them. Latency counts from the time at which a request was due.
-fn send_until(pools: &[Pool<'_>], end: Instant) -> Vec<Completion> {
+fn send_until(pools: &[Pool<'_>], end: Instant) -> Vec<(Request, Completion)> {
     let (sender, completions) = mpsc::channel();
     std::thread::scope(|scope| {
         let mut due = Instant::now();
@@ -146,9 +183,10 @@ fn send_until(pools: &[Pool<'_>], end: Instant) -> Vec<Completion> {
             std::thread::sleep(due.saturating_duration_since(Instant::now()));
             let sender = sender.clone();
             scope.spawn(move || {
-                let error = pool.request().err().map(|error| error.to_string());
+                let request = Request::random();
+                let error = pool.request(request).err().map(|error| error.to_string());
                 // The receiver outlives the scope.
-                let _ = sender.send(Completion { started_at: due, latency: due.elapsed(), error });
+                let _ = sender.send((request, Completion { started_at: due, latency: due.elapsed(), error }));
             });
             due += Duration::from_secs(1) / REQUESTS_PER_SECOND;
         }

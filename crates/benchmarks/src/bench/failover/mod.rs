@@ -74,7 +74,9 @@ impl Row {
             .iter()
             .find(|row| row.fault == Fault::Killed && row.nodes == self.nodes && row.server == self.server);
         let target_ms = control.map_or(0.0, |row| 2.0 * row.outcome.p99_ms).max(MIN_TARGET_MS);
-        self.outcome.errors.is_empty() && self.outcome.p99_ms <= target_ms
+        let is_prompt = !matches!(self.fault, Fault::Killed | Fault::Paused)
+            || self.outcome.max_plain_ms <= MIN_TARGET_MS;
+        is_prompt && self.outcome.errors.is_empty() && self.outcome.p99_ms <= target_ms
     }
 }
 
@@ -92,7 +94,16 @@ pub(super) fn run(gramme: &Path, options: &Options) -> anyhow::Result<()> {
         .try_for_each(|nodes| measure(gramme, etcd.as_deref(), usize::from(*nodes), options, &mut rows));
     // The finished rows took minutes, so they are printed even after an error.
     rows.sort_by_key(|row| (row.nodes, options.only.iter().position(|fault| *fault == row.fault)));
-    let mut table = markdown(["nodes", "fault", "server", "requests", "failed", "p99 ms", "target"]);
+    let mut table = markdown([
+        "nodes",
+        "fault",
+        "server",
+        "requests",
+        "failed",
+        "p99 ms",
+        "max ms of reads and SET",
+        "target",
+    ]);
     for row in &rows {
         table.add_row([
             row.nodes.to_string(),
@@ -101,6 +112,7 @@ pub(super) fn run(gramme: &Path, options: &Options) -> anyhow::Result<()> {
             row.outcome.requests.to_string(),
             row.outcome.errors.len().to_string(),
             format!("{:.0}", row.outcome.p99_ms),
+            format!("{:.0}", row.outcome.max_plain_ms),
             if row.meets_target(&rows) { "met" } else { "missed" }.to_owned(),
         ]);
     }
@@ -161,7 +173,7 @@ mod tests {
     #[test]
     fn target_follows_killed_node_of_same_cluster() {
         let row = |nodes, fault, p99_ms| {
-            let outcome = Outcome { requests: 100, errors: Vec::new(), p99_ms };
+            let outcome = Outcome { requests: 100, errors: Vec::new(), p99_ms, max_plain_ms: 100.0 };
             Row { nodes, fault, server: "Gramme", outcome }
         };
         let controls = [row(3, Fault::Killed, 10.0), row(5, Fault::Killed, 200.0)];
@@ -169,6 +181,9 @@ mod tests {
         assert!(!row(3, Fault::Paused, 400.0).meets_target(&controls));
         let mut paused = row(5, Fault::Paused, 400.0);
         assert!(paused.meets_target(&controls));
+        paused.outcome.max_plain_ms = 300.0;
+        assert!(!paused.meets_target(&controls));
+        paused.outcome.max_plain_ms = 100.0;
         paused.outcome.errors.push("timeout".to_owned());
         assert!(!paused.meets_target(&controls));
     }
