@@ -39,8 +39,18 @@ impl RestoreScope {
     /// # Errors
     /// Fails if the location cannot be listed.
     pub fn unfinished(&self, location: &Location) -> anyhow::Result<Vec<UnfinishedRestore>> {
-        let mut files =
-            BTreeSet::from_iter(location.list(Directory::Pending)?.into_iter().map(|file| file.name));
+        self.unfinished_with(
+            location,
+            location.list(Directory::Pending)?.into_iter().map(|file| file.name).collect(),
+        )
+    }
+
+    /// Like [`Self::unfinished`], given the `files` that a listing of the claims has returned.
+    fn unfinished_with(
+        &self,
+        location: &Location,
+        mut files: BTreeSet<String>,
+    ) -> anyhow::Result<Vec<UnfinishedRestore>> {
         // A listing may lack a recent claim. Without `--name`, that claim is for a recent backup.
         for file in location.names()?.iter().rev().take(RECENT_BACKUPS).map(|backup| self.file(backup)) {
             if location.read(Directory::Pending, &file)?.is_some() {
@@ -196,5 +206,22 @@ impl Claims {
             self.running.insert(name);
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unfinished_restore_is_found_although_listing_lacks_it() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let location = Location::create(&directory.path().to_string_lossy()).expect("a location");
+        let backup = Name::of_file("20270101-000000-868bd78d4.json").expect("a name");
+        let scope = RestoreScope { cluster_id: "shop".to_owned(), selection: None };
+        location.write(Directory::Manifests, &backup.json_file(), Vec::new()).expect("written");
+        location.write_read_claim(&scope.file(&backup), Vec::new()).expect("written");
+        let found = scope.unfinished_with(&location, BTreeSet::new()).expect("readable");
+        assert_eq!(Vec::from_iter(found.into_iter().map(|restore| restore.backup)), [backup]);
     }
 }
