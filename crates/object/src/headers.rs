@@ -20,7 +20,8 @@ pub(crate) fn is_metadata(name: &[u8]) -> bool {
 }
 
 /// Returns `true` if HTTP responses include the stored header `name`.
-pub(crate) fn is_returned_over_http(name: &[u8]) -> bool {
+#[must_use]
+pub fn is_returned_over_http(name: &[u8]) -> bool {
     is_metadata(name) || name == b"content-type" || name == b"content-encoding"
 }
 

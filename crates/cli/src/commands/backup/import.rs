@@ -7,13 +7,14 @@ use std::collections::{HashMap, HashSet};
 use std::fs::File;
 use std::io::Read;
 use std::path::Path;
+use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use gramme_admin::rows::Row;
 use gramme_config::exit::{USAGE, exit_error};
 use gramme_config::time::unix_time;
 use gramme_object::limits::MAX_STORED_OBJECT_BYTES;
-use gramme_object::{BucketType, Key, Object, Sibling};
+use gramme_object::{BucketType, Key, Object, Sibling, Timestamp};
 use gramme_text::{Lines, TextError};
 use gramme_vclock::{Actor, Context as CausalContext, Dot};
 use serde_json::value::RawValue;
@@ -40,6 +41,16 @@ struct KeyLines {
     first_line: usize,
     object: Object,
     bytes: usize,
+    /// The latest time in the future that a line states.
+    future_time: Option<Duration>,
+}
+
+/// The contents of one line.
+struct Version {
+    key: Key,
+    sibling: Sibling,
+    /// The line's time if it is in the future, so that `sibling` has the current time instead.
+    future_time: Option<Duration>,
 }
 
 /// Combines the versions on consecutive lines into keys.
@@ -52,7 +63,8 @@ struct Grouper {
 
 impl Grouper {
     /// Adds the version on the line `number`. Returns the lines of the previous key if this line starts another one.
-    fn add(&mut self, number: usize, key: Key, sibling: Sibling) -> anyhow::Result<Option<KeyLines>> {
+    fn add(&mut self, number: usize, version: Version) -> anyhow::Result<Option<KeyLines>> {
+        let Version { key, mut sibling, future_time } = version;
         let content_bytes = sibling.content.as_ref().map_or(0, |content| content.as_bytes().len());
         let current = self.current.as_mut().filter(|current| current.key == key);
         let bytes =
@@ -61,6 +73,16 @@ impl Grouper {
             bytes as u64 <= MAX_STORED_OBJECT_BYTES,
             "the values of {key} exceed {MAX_STORED_OBJECT_BYTES} bytes"
         );
+        // Lines whose times were replaced keep their order.
+        if let Some(current) =
+            current.as_ref().filter(|current| current.future_time.or(future_time).is_some())
+        {
+            let newest = current.object.newest_timestamp();
+            sibling.timestamp = match future_time < current.future_time {
+                true => sibling.timestamp.min(Timestamp(newest.0 - 1)),
+                false => sibling.timestamp.max(newest.next()),
+            };
+        }
         let object = Object::from_write(&CausalContext::new(), Dot::new(Actor(number as u64), 1), sibling);
         if let Some(current) = current {
             ensure!(
@@ -69,6 +91,7 @@ impl Grouper {
             );
             current.object.merge(&object);
             current.bytes = bytes;
+            current.future_time = current.future_time.max(future_time);
             return Ok(None);
         }
         let mut digest = [0; 16];
@@ -78,7 +101,7 @@ impl Grouper {
             "{key} also occurs earlier, before other keys. Put its lines next to each other, and import them with --existing \
              replace"
         );
-        Ok(self.current.replace(KeyLines { key, first_line: number, object, bytes }))
+        Ok(self.current.replace(KeyLines { key, first_line: number, object, bytes, future_time }))
     }
 }
 
@@ -127,7 +150,7 @@ pub(crate) fn run(args: &ImportArgs) -> anyhow::Result<()> {
         let added = match text {
             Ok(Ok(text)) if text.is_empty() => continue,
             Ok(Ok(text)) => parse(&text, args, &mut types, &sender.target.client)
-                .and_then(|(key, sibling)| grouper.add(number, key, sibling)),
+                .and_then(|version| grouper.add(number, version)),
             Ok(Err(error)) => Err(error.into()),
             Err(error) => {
                 input_error = Some(anyhow::Error::from(error).context(stopped_at(number)));
@@ -197,9 +220,40 @@ fn parse(
     args: &ImportArgs,
     types: &mut ImpliedTypes,
     client: &HttpClient,
-) -> anyhow::Result<(Key, Sibling)> {
+) -> anyhow::Result<Version> {
     let line: Line<Box<RawValue>> = serde_json::from_str(text)?;
-    let parsed = line.parse(unix_time().as_millis() as u64, args.renew_expired)?;
+    let now = unix_time().as_millis() as u64;
+    let (key, sibling) = line.parse(now, args.renew_expired)?;
     line.untyped_bucket().map_or(Ok(()), |bucket| types.check(client, bucket))?;
-    Ok(parsed)
+    Ok(Version { key, sibling, future_time: line.future_time(now) })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn latest_line_wins_although_times_are_in_future() {
+        for years in [[2090, 2080, 2000], [2080, 2090, 2085], [2000, 2080, 2090]] {
+            let mut grouper = Grouper::default();
+            for (number, year) in (1..).zip(years) {
+                let text = format!(
+                    r#"{{"bucket":"b","key":"k","value":{year},"modified":"{year}-01-01T00:00:00Z"}}"#
+                );
+                let line: Line<Box<RawValue>> = serde_json::from_str(&text).expect("JSON");
+                let now = 1_800_000_000_000 + number as u64;
+                let (key, sibling) = line.parse(now, None).expect("a valid line");
+                grouper
+                    .add(number, Version { key, sibling, future_time: line.future_time(now) })
+                    .expect("added");
+            }
+            let object = grouper.current.expect("a key").object;
+            let latest =
+                object.siblings().iter().map(|(_, sibling)| sibling).max_by_key(|sibling| sibling.timestamp);
+            assert_eq!(
+                latest.and_then(|sibling| sibling.content.as_ref()).expect("a value").as_body(),
+                b"2090"
+            );
+        }
+    }
 }

@@ -15,10 +15,12 @@ use anyhow::{Context, anyhow, bail, ensure};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use gramme_admin::collection::Collection;
+use gramme_object::headers::{META_PREFIX, RIAK_META_PREFIX, is_returned_over_http};
 use gramme_object::{BucketType, Content, Expiry, Key, Sibling, Timestamp, VisibleSibling};
 use gramme_vclock::Actor;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
+use ureq::http::{HeaderName, HeaderValue};
 
 use crate::cli::parse_rfc3339;
 
@@ -129,6 +131,11 @@ impl Line<Box<RawValue>> {
         self.bucket.as_deref().filter(|_| self.bucket_type.is_none())
     }
 
+    /// Returns the time of the line if it is after `now`, in Unix milliseconds. Its version then has an earlier one.
+    pub(super) fn future_time(&self, now: u64) -> Option<Duration> {
+        self.modified.as_deref().and_then(parse_rfc3339).filter(|time| *time > Duration::from_millis(now))
+    }
+
     /// Returns the key and the version that the line describes. `now` is in Unix milliseconds. A value that has expired
     /// receives `renewed_ttl`, if there is one.
     pub(super) fn parse(&self, now: u64, renewed_ttl: Option<Duration>) -> anyhow::Result<(Key, Sibling)> {
@@ -187,6 +194,10 @@ impl Line<Box<RawValue>> {
             }
             None => None,
         };
+        // An export must be copied as it is, and a native client can store any header.
+        if self.modified.is_none() {
+            check_readable(&headers)?;
+        }
         let body = decode_field(text.as_deref(), self.value_base64.as_deref(), "value")?;
         let headers = Vec::from_iter(headers.iter().map(|(name, value)| (name.as_bytes(), &value[..])));
         Ok(Content::new(&headers, &body)?)
@@ -213,6 +224,20 @@ impl Line<Box<RawValue>> {
     }
 }
 
+/// Fails if a header that is meant for HTTP clients would be missing from their responses.
+fn check_readable(headers: &BTreeMap<String, Vec<u8>>) -> anyhow::Result<()> {
+    for (name, value) in headers.iter().filter(|(name, _)| is_returned_over_http(name.as_bytes())) {
+        ensure!(
+            HeaderName::from_bytes(name.as_bytes()).is_ok() && HeaderValue::from_bytes(value).is_ok(),
+            "the header {name:?} has a character that HTTP does not allow, such as a line break"
+        );
+        if let Some(alias) = name.strip_prefix(META_PREFIX).map(|rest| format!("{RIAK_META_PREFIX}{rest}")) {
+            ensure!(!headers.contains_key(&alias), "{name} and {alias} are the same header");
+        }
+    }
+    Ok(())
+}
+
 #[cfg(test)]
 mod tests {
     use gramme_vclock::Dot;
@@ -230,7 +255,7 @@ mod tests {
     fn line_round_trips_value_and_metadata() {
         let key = Key::new("lww", b"b\xff", "k").expect("a key");
         let headers: [(&[u8], &[u8]); 2] =
-            [(b"content-type", b"text/plain"), (b"x-riak-meta-colour", b"r\xe9d")];
+            [(b"content-type", b"text/plain"), (b"x-riak-meta-colour", b"r\xe9d\n")];
         for body in [&b"text"[..], b"\x00\xff"] {
             let content = Some(Content::new(&headers, body).expect("small headers"));
             let sibling = Sibling {
@@ -280,6 +305,9 @@ mod tests {
             r#"{"bucket":"b","key":"k","value":"v","headers":{"x-riak-index-a_bin":"b"}}"#,
             r#"{"bucket":"b","key":"k","value":"v","content_type":"a/b","headers":{"Content-Type":"c/d"}}"#,
             r#"{"bucket":"b","key":"k","collection":{"members":["a"]},"headers":{"x-gramme-meta-a":"b"}}"#,
+            r#"{"bucket":"b","key":"k","value":"v","headers":{"x-gramme-meta-a":"b\nc"}}"#,
+            r#"{"bucket":"b","key":"k","value":"v","headers":{"x-gramme-meta-a b":"c"}}"#,
+            r#"{"bucket":"b","key":"k","value":"v","headers":{"x-gramme-meta-a":"b","x-riak-meta-a":"c"}}"#,
             "[]",
         ] {
             assert!(parse(invalid).is_err(), "{invalid}");
