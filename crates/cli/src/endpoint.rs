@@ -4,6 +4,7 @@ use std::convert::Infallible;
 use std::path::PathBuf;
 
 use clap::Args;
+use clap::builder::{PathBufValueParser, TypedValueParser};
 use gramme_config::exit::{USAGE, exit_error};
 
 /// Returns the user's secret in `GRAMME_SECRET` without surrounding space, or `None` if there is none.
@@ -24,6 +25,12 @@ pub(crate) fn trimmed(text: &str) -> Result<String, Infallible> {
     Ok(gramme_text::trim(text).to_owned())
 }
 
+/// Like [`trimmed`], for a path.
+pub(crate) fn trimmed_path() -> impl TypedValueParser<Value = PathBuf> {
+    PathBufValueParser::new()
+        .map(|path| path.to_str().map(|text| gramme_text::trim(text).into()).unwrap_or(path))
+}
+
 /// Connection options. The user's secret is read from the environment, because other users can see arguments.
 #[derive(Clone, Debug, Default, Args)]
 pub(crate) struct Endpoint {
@@ -40,7 +47,7 @@ pub(crate) struct Endpoint {
     )]
     pub(crate) nodes: Vec<String>,
     /// The CA certificate from `gramme certificate show-ca`, or from the issuer of `tls_cert_file`. Enables TLS
-    #[arg(id = "cacert", long = "cacert", global = true, value_name = "FILE", env = "GRAMME_CACERT")]
+    #[arg(id = "cacert", long = "cacert", global = true, value_name = "FILE", env = "GRAMME_CACERT", value_parser = trimmed_path())]
     pub(crate) cacert: Option<PathBuf>,
     /// The configuration file of a local node to connect to as an admin. Requires read access to the node's
     /// key instead of a secret. Overrides --endpoint

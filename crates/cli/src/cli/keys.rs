@@ -276,7 +276,7 @@ pub(crate) struct BenchArgs {
     #[arg(long)]
     pub(crate) cluster: Option<PathBuf>,
     /// The CA certificate of the nodes' HTTP ports. Enables TLS
-    #[arg(long, value_name = "FILE", env = "GRAMME_CACERT")]
+    #[arg(long, value_name = "FILE", env = "GRAMME_CACERT", value_parser = crate::endpoint::trimmed_path())]
     pub(crate) cacert: Option<PathBuf>,
     /// The protocol to use (default: native, or http with --endpoint)
     #[arg(long, value_enum)]

@@ -16,7 +16,7 @@ use gramme_config::time::{ceil_secs, unix_time};
 
 use crate::cli::{UserArgs, UserCommand};
 use crate::commands::get::write_stdout;
-use crate::http_client::{HttpClient, HttpRequest, HttpResponse};
+use crate::http_client::{HttpClient, HttpRequest, HttpResponse, may_have_written};
 
 /// The lengths that a secret may have. Its hash is fast, so a short secret could be guessed from a backup.
 const SECRET_LENGTHS: RangeInclusive<usize> = 32..=256;
@@ -55,9 +55,7 @@ pub(crate) fn run(args: &UserArgs) -> anyhow::Result<()> {
             };
             let response = send(&client, "PUT", name, serde_json::to_vec(&request)?);
             // Also print the secret if the outcome is unknown, because the user may have been added.
-            if secret_file.is_none()
-                && !matches!(&response, Ok(response) if (400..500).contains(&response.status))
-            {
+            if secret_file.is_none() && may_have_written() {
                 write_stdout(format!("{secret}\n").as_bytes())?;
             }
             check_success(response?)?;
