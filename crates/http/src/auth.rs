@@ -31,6 +31,8 @@ const MAX_LOGGED_PATH_BYTES: usize = 256;
 pub(crate) const CHALLENGE: &str = "Basic realm=\"gramme\"";
 /// The name of the client that signs its requests with the node's key.
 const OPERATOR: &str = "the operator of this node";
+const STARTED_ALONE: &str = "this node has reached no other node since it started, so its users may be outdated; nothing was \
+                             changed. Use another node, or run the command on this node's machine with --config FILE";
 
 /// Authorizes a request, records its credential on the connection, and records changes of the cluster, backups
 /// and denied requests in the audit log.
@@ -62,6 +64,13 @@ pub(crate) async fn check(
         Ok(allowed) => allowed,
         Err(auth_error) => return Err(deny(context, parts, auth_error).await),
     };
+    if user.is_some()
+        && !is_local_admin
+        && needs_current_users(resource, permission)
+        && context.handle.shared.has_started_alone()
+    {
+        return Err(HttpError::new(StatusCode::SERVICE_UNAVAILABLE, "not-ready", STARTED_ALONE));
+    }
     if let Some(connection) = &context.handle.connection {
         connection.replace_credential(credential);
     }
@@ -80,6 +89,13 @@ pub(crate) async fn check(
         }
     }
     Ok(user)
+}
+
+/// Returns `true` if a request changes the cluster or reads single replicas. No quorum then stops a user that was removed after
+/// this node's directory was copied.
+const fn needs_current_users(resource: &Resource, permission: Permission<'_>) -> bool {
+    matches!(permission, Permission::Cluster(Role::Admin | Role::Backup))
+        || matches!(resource, Resource::Explain(_))
 }
 
 /// Checks that the request may read `bucket`, which its path does not name.

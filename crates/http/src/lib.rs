@@ -39,7 +39,7 @@ mod watch;
 use axum_core::body::Body;
 use axum_core::extract::Request;
 use axum_core::response::Response;
-use gramme_api::PlanCommand;
+use gramme_api::{ClientRequest, PlanCommand};
 use gramme_runtime::driver::{ClientId, Handle};
 use hyper::http::request::Parts;
 use hyper::http::{Method, Version, header};
@@ -201,7 +201,9 @@ async fn route_others(
         (Resource::Commit | Resource::Preview | Resource::Apply, _) => Err(HttpError::method("POST")),
         (Resource::UnsafeRecover, Method::POST) => ring::unsafe_recover(handle, parts, body).await,
         (Resource::UnsafeRecover, _) => Err(HttpError::method("POST")),
-        (Resource::Transfers, Method::GET | Method::HEAD) => ring::transfers(handle).await,
+        (Resource::Transfers, Method::GET | Method::HEAD) => {
+            ring::transfers(handle, ClientRequest::Transfers).await
+        }
         (Resource::Transfers, Method::POST) => ring::pause_transfers(handle, parts, body).await,
         (Resource::Transfers, Method::DELETE) => ring::plan(handle, PlanCommand::Cancel).await,
         (Resource::Transfers, _) => Err(HttpError::method("GET, HEAD, POST, DELETE")),

@@ -195,17 +195,7 @@ pub(crate) async fn pause_transfers(
     body: &mut Body,
 ) -> Result<Response, HttpError> {
     let PauseRequest { paused } = parse(handle, parts, body).await?;
-    match handle.request(ClientRequest::PauseTransfers(paused)).await {
-        Some(NodeResponse::Transfers(view)) if view.is_paused == paused => {
-            Ok(json_response(&render_transfers(&view)))
-        }
-        Some(NodeResponse::Transfers(_)) => Err(HttpError::new(
-            StatusCode::SERVICE_UNAVAILABLE,
-            "unavailable",
-            "this node has reached no other node since it started; nothing was changed. Use another node",
-        )),
-        _ => Err(HttpError::shutting_down(true)),
-    }
+    transfers(handle, ClientRequest::PauseTransfers(paused)).await
 }
 
 pub(crate) async fn put_limit(
@@ -228,10 +218,11 @@ pub(crate) async fn set_limit(
     props::change(handle, Scope::background(), parts, PropertiesChange::BackgroundLimit(mib_per_sec)).await
 }
 
-pub(crate) async fn transfers(handle: &Handle) -> Result<Response, HttpError> {
-    match handle.request(ClientRequest::Transfers).await {
+pub(crate) async fn transfers(handle: &Handle, request: ClientRequest) -> Result<Response, HttpError> {
+    let is_write = matches!(request, ClientRequest::PauseTransfers(_));
+    match handle.request(request).await {
         Some(NodeResponse::Transfers(view)) => Ok(json_response(&render_transfers(&view))),
-        _ => Err(HttpError::shutting_down(false)),
+        _ => Err(HttpError::shutting_down(is_write)),
     }
 }
 

@@ -108,6 +108,7 @@ mod tests {
                 lossy_peers: Vec::new(),
                 remote: Vec::new(),
                 forbids_copies: false,
+                has_started_alone: false,
                 is_connected: true,
                 can_serve: true,
                 is_departing: false,

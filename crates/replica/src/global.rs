@@ -397,7 +397,8 @@ impl GlobalStep<'_> {
                 cx.reply(request_id, Response::Ring { layout: Box::new(layout), addresses });
             }
             ClientRequest::PauseTransfers(is_paused) => {
-                self.on_pause_request(request_id, is_paused);
+                self.pause_transfers(is_paused);
+                self.on_client(request_id, ClientRequest::Transfers);
             }
             ClientRequest::Transfers => transfers.on_client_request(&mut shard.context(cluster), request_id),
             ClientRequest::EstimateDataLoss(lost) => self.estimate_data_loss(request_id, &lost),
@@ -424,14 +425,6 @@ impl GlobalStep<'_> {
                 debug_panic!("shard request reached a global step");
             }
         }
-    }
-
-    fn on_pause_request(&mut self, request_id: ClientRequestId, is_paused: bool) {
-        // A node that has started alone may run on an old copy, with admins that were since removed.
-        if self.cluster.clock.has_samples() {
-            self.pause_transfers(is_paused);
-        }
-        self.on_client(request_id, ClientRequest::Transfers);
     }
 
     /// Dispatches a peer message, which may come from this node itself, to the component that handles it.

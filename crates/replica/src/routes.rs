@@ -33,6 +33,8 @@ pub struct ClientRoutes {
     pub lossy_peers: Vec<NodeId>,
     /// Whether reads may come from a provisional replica, whose values must not be copied to other keys.
     pub forbids_copies: bool,
+    /// Whether this node has peers, but has reached none since it started. It may then run on an old copy of its directory.
+    pub has_started_alone: bool,
     pub local: ClientRoute,
     /// The other members that this node can reach and offers to clients, in the order of their IDs.
     pub others: Vec<ClientRoute>,
@@ -108,7 +110,8 @@ impl GlobalStep<'_> {
         let degradation = cluster.peers.degradation(cx.local_id());
         let is_lossy = |node: &NodeId| cluster.peers.degradation(*node) == Some(Degradation::Network);
         // Without a response from any peer, the replicas can become provisional before these routes are replaced.
-        let may_be_provisional = self.has_provisional_replicas() || !cluster.clock.has_samples();
+        let has_started_alone = !cluster.clock.has_samples();
+        let may_be_provisional = self.has_provisional_replicas() || has_started_alone;
         let forbids_copies = may_be_provisional && !cx.config.allow_provisional_updates;
         let has_sites = self.databases().any(|database| database.coordinator == CoordinatorScope::Zone);
         let zone = |node| layout.member(node).map(|member| &member.zone);
@@ -122,6 +125,7 @@ impl GlobalStep<'_> {
             degradation,
             lossy_peers: cluster.map.others(cx.local_id()).filter(is_lossy).collect(),
             forbids_copies,
+            has_started_alone,
             local,
             others,
             remote,

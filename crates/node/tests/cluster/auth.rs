@@ -250,6 +250,40 @@ fn subscriber_is_closed_when_later_granted_database_is_revoked() -> anyhow::Resu
 }
 
 #[test]
+fn node_that_started_alone_grants_no_admin_rights_to_its_users() -> anyhow::Result<()> {
+    supervise!();
+    let mut cluster = TestCluster::start(3)?;
+    cluster.set_secret(&add_user(&cluster, "ada --role admin")?);
+    cluster.run(&["put", "fruit/apple", "red"])?;
+    (0..3).try_for_each(|at| cluster.kill(at))?;
+    cluster.restart(0)?;
+    let directory = tempfile::tempdir()?;
+    let path = text(directory.path());
+    let backup = ["backup", &path, "--create", "--partial"];
+    wait_for("the node serves its status", || {
+        cluster.http(0).get("/admin/status").is_ok_and(|found| found.status == 200)
+    })?;
+    for command in [&backup[..], &["explain", "fruit/apple"], &["transfers", "--pause"]] {
+        let error = cluster.run(command).err().with_context(|| format!("{command:?} has succeeded"))?;
+        ensure!(format!("{error:#}").contains("with --config FILE"), "{command:?}: {error:#}");
+    }
+    cluster.admin(0, &["explain", "fruit/apple"])?;
+    cluster.restart(1)?;
+    let node = cluster.http(0);
+    wait_for("the node trusts its users", || node.get("/admin/users").is_ok_and(|found| found.status == 200))
+}
+
+#[test]
+fn variables_can_come_from_file_with_crlf() -> anyhow::Result<()> {
+    supervise!();
+    let cluster = TestCluster::start(1)?;
+    let mut ring = cluster.command();
+    let output = ring.env("GRAMME_CACERT", format!("{}\r", text(&cluster.ca_file()))).arg("ring").output()?;
+    ensure!(output.status.success(), "{output:?}");
+    Ok(())
+}
+
+#[test]
 fn later_login_does_not_protect_commands_of_removed_user() -> anyhow::Result<()> {
     supervise!();
     let cluster = TestCluster::start(1)?;

@@ -1,6 +1,6 @@
 //! Tests for a node that reaches no other owner after a restart.
 
-use gramme_api::{ClientPut, ClientRequest, PropertiesPatch, Response};
+use gramme_api::{ClientPut, PropertiesPatch, Response};
 use gramme_object::Command;
 use gramme_quorum::{PutError, Quorum};
 use gramme_replica::PROVISIONAL_DELAY_US;
@@ -100,20 +100,6 @@ fn request_cannot_lower_quorums_of_its_bucket_for_provisional_replica() {
             "{patch:?}: {response:?}"
         );
         assert!(node.objects.is_empty(), "nothing reaches the other owners later");
-    }
-}
-
-#[test]
-fn node_that_started_alone_does_not_pause_transfers() {
-    let mut node = after_delay(restart(&harness(3)));
-    for is_alone in [true, false] {
-        node.step(Input::Client {
-            request_id: ClientRequestId(1),
-            request: ClientRequest::PauseTransfers(true),
-        });
-        let Response::Transfers(view) = finish_alone(&mut node) else { panic!("another response") };
-        assert_eq!(view.is_paused, !is_alone);
-        node.verify_startup();
     }
 }
 

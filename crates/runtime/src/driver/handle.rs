@@ -237,6 +237,11 @@ impl Shared {
         routes.filter(|(at, _)| at.elapsed() < READY_TTL).map(|(_, routes)| routes)
     }
 
+    /// Returns `true` unless this node is known to have reached a peer since it started, or to have none.
+    pub fn has_started_alone(&self) -> bool {
+        self.client_routes.lock().as_ref().is_none_or(|(_, routes)| routes.has_started_alone)
+    }
+
     pub(super) fn set_member_metadata(&self, metadata: BTreeMap<NodeId, Bytes>) {
         let mut known = self.member_metadata.lock();
         for (node, changed) in metadata.iter().filter(|(node, new)| known.get(*node) != Some(*new)) {
