@@ -277,8 +277,9 @@ fn node_that_started_alone_grants_no_admin_rights_to_its_users() -> anyhow::Resu
 fn variables_can_come_from_file_with_crlf() -> anyhow::Result<()> {
     supervise!();
     let cluster = TestCluster::start(1)?;
-    let mut ring = cluster.command();
-    let output = ring.env("GRAMME_CACERT", format!("{}\r", text(&cluster.ca_file()))).arg("ring").output()?;
+    let mut list = cluster.command();
+    let output =
+        list.env("GRAMME_CACERT", format!("{}\r", text(&cluster.ca_file()))).arg("buckets").output()?;
     ensure!(output.status.success(), "{output:?}");
     Ok(())
 }
