@@ -229,6 +229,10 @@ bugs! {
     KeepLaterKeys,
     /// transactions: keep locks while waiting for a handover
     WaitForHandover,
+    /// transactions: release a key before it is read
+    UnlockBeforeRead,
+    /// transactions: commit both keys of a move at once
+    OneWave,
     /// transactions: hand over a locked key
     HandoverIgnoresLocks,
     /// transactions: keep the locks of a failed node

@@ -38,6 +38,9 @@ pub(crate) struct Args {
     /// Send almost all operations to strict keys
     #[arg(long)]
     pub(crate) strict: bool,
+    /// Run only the check of transactions on several keys
+    #[arg(long)]
+    pub(crate) transactions: bool,
     /// Upgrade and downgrade nodes in every run, or with `=false` in none [default: in a quarter of the seeds]
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     pub(crate) mixed_versions: Option<bool>,

@@ -27,7 +27,7 @@ mod strict_model;
 mod upgrade_stats;
 
 pub use batch::{RunResult, run_and_check, run_and_check_all};
-pub use cluster::{Outcome, check_transactions, run};
+pub use cluster::{Outcome, run};
 pub use fault::{Fault, FaultCounts, FaultSet};
 pub use history::{
     BucketKind, ChangeRecord, DataLoss, History, KeyRecord, ReadError, ReadRecord, ReplicaCountRecord,

@@ -6,7 +6,7 @@ use gramme_base::plant::{Bug, plant};
 use gramme_sim::check::Invariant;
 use gramme_sim::{
     Settings, check_premature_drop, check_premature_transfer, check_restored_value, check_scripted_histories,
-    check_transactions, run_and_check_all,
+    run_and_check_all,
 };
 
 /// The planted CRDT bugs that random runs must detect, even if a scripted history also does.
@@ -49,15 +49,6 @@ pub(crate) fn run(seeds: u64, operations: u64, only: &str) -> ExitCode {
             println!("|{} | none | a scripted history |", bug.description());
             continue;
         }
-        let finds_in_transactions = |seed: &u64| {
-            std::panic::catch_unwind(|| check_transactions(*seed)).map_or(true, |found| !found.is_empty())
-        };
-        if bug.description().contains("transactions:")
-            && let Some(seed) = (1..=seeds).find(finds_in_transactions)
-        {
-            println!("|{} | {seed} | the check of transactions |", bug.description());
-            continue;
-        }
         let can_matter =
             |settings: &&Settings| !bug.affects_ring() || settings.faults.has(gramme_sim::Fault::RingChange);
         let is_mostly_strict = bug.description().contains("strict keys");
@@ -67,6 +58,7 @@ pub(crate) fn run(seeds: u64, operations: u64, only: &str) -> ExitCode {
             .filter(can_matter)
             .map(|settings| Settings {
                 is_mostly_strict,
+                is_transactions_only: bug.description().contains("transactions:"),
                 has_mixed_versions: needs_upgrade || settings.has_mixed_versions,
                 ..*settings
             })

@@ -93,6 +93,7 @@ impl Scenario {
             fault_interval_factor: 1,
             faults: FaultSet::default(),
             is_mostly_strict: false,
+            is_transactions_only: false,
             has_mixed_versions: false,
         };
         let mut cluster = Cluster::new(settings);

@@ -50,6 +50,8 @@ pub struct Settings {
     pub faults: FaultSet,
     /// Whether almost all client operations are replaced by operations on strict keys.
     pub is_mostly_strict: bool,
+    /// Whether the run consists only of the check of transactions.
+    pub is_transactions_only: bool,
     /// Whether nodes are upgraded to the test-only next version, and downgraded again.
     pub has_mixed_versions: bool,
 }
@@ -91,6 +93,7 @@ impl Settings {
             large_value_bytes: [1, 1, 1_000, 8_192][rng.random_range(0..4)],
             gc_interval_ms: [500, Limits::DEFAULT.gc_interval_ms][rng.random_range(0..2)],
             is_mostly_strict: false,
+            is_transactions_only: false,
             has_mixed_versions: fork(seed, "mixed versions").random_range(0..4) == 0,
         }
     }
@@ -110,6 +113,9 @@ impl Settings {
         differs("faults", self.faults.to_string(), self.faults == default.faults);
         if self.is_mostly_strict {
             command += " --strict";
+        }
+        if self.is_transactions_only {
+            command += " --transactions";
         }
         if self.has_mixed_versions != default.has_mixed_versions {
             command += if self.has_mixed_versions { " --mixed-versions" } else { " --mixed-versions=false" };
@@ -154,6 +160,7 @@ impl fmt::Display for Settings {
             fault_interval_factor,
             faults,
             is_mostly_strict,
+            is_transactions_only: _,
             has_mixed_versions,
         } = self;
         let versions = if *has_mixed_versions { " with mixed versions" } else { "" };

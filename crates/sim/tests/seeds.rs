@@ -99,8 +99,10 @@ fn mostly_strict_seeds_violate_no_invariant() {
 fn transactions_of_regression_seeds_violate_no_invariant() {
     // In seed 260, the planned stop of one coordinator once ended the locks at another. In seed 333, the value that a read fetched
     // later was taken for unchanged.
-    for seed in [260, 333] {
-        assert_eq!(gramme_sim::check_transactions(seed), [], "seed {seed}");
+    for seed in [260, 333, 1_388, 1_392] {
+        let settings = Settings { is_transactions_only: true, ..Settings::from_seed(seed, 0) };
+        let result = run_and_check(settings);
+        assert!(result.violations.is_empty(), "{:?}\nreplay: {}", result.violations, settings.command());
     }
 }
 

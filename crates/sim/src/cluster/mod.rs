@@ -51,7 +51,6 @@ use self::pending::{
 };
 use self::slowdown::{ReaderPool, Slowdown};
 use self::strict::StrictWorkload;
-pub use self::transactions::check_transactions;
 use self::upgrade::Upgrade;
 use self::versions::Versions;
 use self::watchers::Watchers;
@@ -253,6 +252,10 @@ const CLOCK_RESOLUTION_US: u64 = 1_000;
 #[must_use]
 pub fn run(settings: Settings) -> Outcome {
     let mut cluster = Cluster::new(settings);
+    if settings.is_transactions_only {
+        cluster.assert_transactions();
+        return cluster.outcome();
+    }
     if settings.operations > 0 {
         cluster.bootstrap();
         cluster.choose_coordinators();

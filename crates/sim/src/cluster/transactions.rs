@@ -88,14 +88,6 @@ struct Finished {
     outcome: Outcome,
 }
 
-/// Returns the violations in the transactions of one seed.
-#[must_use]
-pub fn check_transactions(seed: u64) -> Vec<RuntimeViolation> {
-    let mut cluster = Cluster::new(Settings::from_seed(seed, 0));
-    cluster.assert_transactions();
-    cluster.history.violations
-}
-
 /// Returns a random transaction on the shared keys. No other one sets the number `unique`.
 fn random_transaction(rng: &mut Rng, unique: i64) -> Transaction {
     let kind = rng.random_range(0..10);
@@ -237,22 +229,20 @@ impl Cluster {
     }
 
     fn assert_serial(&mut self, history: Vec<Finished>, disturbance: Disturbance) {
-        let mut operations = Vec::new();
-        for Finished { transaction, sent, ended, outcome } in history {
-            match outcome {
-                Ok(responses) => operations.push(Operation {
-                    input: transaction,
-                    sent,
-                    response: Some((ended, responses)),
-                }),
-                // A slow disk can delay a handover beyond the timeout. The failed transaction may then be partly applied.
-                Err(_) if self.has(Fault::SlowDisk) || self.has(Fault::DiskStall) => return,
-                Err(error) => {
-                    let description = format!("{transaction:?} failed during {disturbance:?}: {error}");
-                    return self.record_violation(RuntimeViolation::NoProgress(description));
-                }
-            }
+        let failed =
+            history.iter().filter(|finished| finished.outcome.is_err()).min_by_key(|finished| finished.sent);
+        // Each operation on a stalled disk takes seconds, so a few of them exceed the timeout of a request.
+        if let Some(failed) = failed.filter(|_| !self.has(Fault::DiskStall)) {
+            let description = format!("a transaction failed during {disturbance:?}: {failed:?}");
+            return self.record_violation(RuntimeViolation::NoProgress(description));
         }
+        // A failed transaction may be partly applied, so the check ends where the first one begins.
+        let end = failed.map_or(u64::MAX, |failed| failed.sent);
+        let to_operation = |Finished { transaction, sent, ended, outcome }| {
+            let response = outcome.ok().filter(|_| ended < end).map(|responses| (ended, responses));
+            (sent < end).then_some(Operation { input: transaction, sent, response })
+        };
+        let operations: Vec<_> = history.into_iter().filter_map(to_operation).collect();
         match linearizability::check(Numbers::default(), &operations, MAX_STATES) {
             Verdict::Linearizable => self.recovery.linearized += operations.len() as u64,
             Verdict::Undecided => {}

@@ -12,6 +12,7 @@ use gramme_api::{
     ClientGet, ClientLock, ClientPut, ClientRequest, ClientUnlock, GetResult, LockGrant, LockPurpose,
     PutResult, Response, Snapshot,
 };
+use gramme_base::planted;
 use gramme_object::{Command, Content, Expiry, Key, REDIS_TYPE, Reply, WriteOp, parse_integer};
 use gramme_quorum::{GetOptions, RetryClass};
 use gramme_wire::peer::{LockMode, LockTicket, LockedStep, PutOrder};
@@ -101,6 +102,9 @@ impl Client {
         let grant = self.lock(steps.iter().map(|(number, step)| (*number, mode(*step))), purpose).await?;
         let grant = &grant;
         let run = steps.iter().enumerate().map(|(at, &(number, step))| async move {
+            if step == Step::Get && planted!(UnlockBeforeRead) {
+                self.unlock(grant, vec![at], false);
+            }
             let outcome = self.step(number, step, grant.tickets[at]).await;
             // A write releases its key itself.
             if step == Step::Get || outcome.is_err() {
@@ -127,8 +131,11 @@ impl Client {
             let given = self.put(to, vec![add], order(to, begin)).await?;
             let mut waves = [(given.flow, to), (taken.flow, from)];
             waves.sort_unstable();
-            for (_, number) in waves {
-                self.put(number, Vec::new(), order(number, LockedStep::Commit)).await?;
+            for wave in waves.chunks(if planted!(OneWave) { 2 } else { 1 }) {
+                let commit = |&(_, number): &(_, usize)| {
+                    self.put(number, Vec::new(), order(number, LockedStep::Commit))
+                };
+                join_all(wave.iter().map(commit)).await.into_iter().collect::<Outcome<Vec<_>>>()?;
             }
             Ok(vec![number_in(&taken)])
         };
