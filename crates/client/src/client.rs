@@ -253,7 +253,7 @@ impl Client {
         self.route_request(key, false)
     }
 
-    /// Returns the nodes to try for a request. One owner coordinates all requests for strict keys
+    /// Returns the nodes to try for a request. One owner coordinates all requests for strict and Redis keys
     /// and the puts that depend on the current value, so sending them there saves a hop.
     fn route_request(&self, key: &Key, depends_on_value: bool) -> Vec<NodeId> {
         if let Some(node) = self.pinned {
@@ -261,7 +261,7 @@ impl Client {
         }
         let state = self.state();
         let hash = state.partitioner.hash(key.partition_key());
-        let nodes = match depends_on_value || key.is_strict() {
+        let nodes = match depends_on_value || key.is_strict() || key.is_crdt() {
             true => state.router.coordinators(key, hash, self.now()),
             false => state.router.candidates(hash, self.now()),
         };

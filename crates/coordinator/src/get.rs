@@ -8,9 +8,11 @@
 //! The local replica often replies last for a busy key, because it waits until its newest write is durable. A dot identifies
 //! its value, so the get takes the layers that other replicas omit from the local cache, instead of having them transferred.
 
+use std::collections::BTreeSet;
+
 use bytes::Bytes;
 use gramme_api::{BucketProperties, ClientGet, CommandOrdering, GetResult, HashedKey, Response};
-use gramme_base::{Backoff, debug_panic};
+use gramme_base::{Backoff, debug_panic, planted};
 use gramme_cluster::{ClusterState, QuorumSpec};
 use gramme_gossip::MemberState;
 use gramme_object::{Excerpt, Key, MessageObject, Object, OutgoingObject, Projection, ReadObject, limits};
@@ -27,10 +29,12 @@ use smallvec::SmallVec;
 
 use crate::Coordinator;
 use crate::fallback::{assign_fallback, assign_fallbacks_for_unreachable, max_fallbacks};
+use crate::local_get::LocalReader;
 use crate::put::{CurrentValue, PutEvent, Reader};
 use crate::range::{RangeEvent, ReplicaRows, rows_bytes};
 use crate::read_order::ReadOrder;
 use crate::read_router::ReadRoute;
+use crate::silence::AwaitedPeers;
 use crate::site::{is_usable_at_site, needs_site_owner, site_wait_end};
 use crate::table::{Entry, Request};
 
@@ -112,9 +116,14 @@ pub(crate) struct CheckedGet {
 }
 
 impl CheckedGet {
+    /// Returns `true` if `object` contains or supersedes all that the client's session has read or written.
+    pub(crate) fn is_satisfied_by(&self, object: &Object) -> bool {
+        object.context().includes(&self.session) || planted!(IgnoreSession)
+    }
+
     /// Returns the owners and the number of them that must reply, if the get has no other requirement.
     pub(crate) fn plain_quorum(&self, cluster: &ClusterState) -> Option<ReplicaSet> {
-        if self.read_all || self.zones > 1 || !self.session.is_empty() {
+        if self.read_all || self.zones > 1 {
             return None;
         }
         let map = &cluster.map;
@@ -307,7 +316,21 @@ impl Coordinator {
         request: ClientGet,
     ) {
         if let Some(get) = self.admit_get(local, request_id, request) {
-            self.start_local_get(local, request_id, get);
+            self.start_local_get(local, LocalReader::Client(request_id), get);
+        }
+    }
+
+    /// Starts the read of a put that needs no proof that other owners have stored the result, and can therefore use a local get.
+    pub(crate) fn confirm_for_put(
+        &mut self,
+        local: &mut ShardContext<'_>,
+        put: RequestId,
+        key: Key,
+        options: &GetOptions,
+    ) {
+        match self.check_get(local, key, options, true) {
+            Ok(get) => self.start_local_get(local, LocalReader::Put(put), get),
+            Err(error) => self.on_put(local, put, PutEvent::ReadCompleted(Err(error))),
         }
     }
 
@@ -671,6 +694,20 @@ impl Coordinator {
         self.end_site_waits_of_gets(local);
     }
 
+    /// Lets gets continue without the follow-up requests that they have sent to silent nodes.
+    pub(crate) fn check_queries(&mut self, local: &mut ShardContext<'_>, awaited: &mut AwaitedPeers) {
+        let mut silent = BTreeSet::new();
+        for pending in self.queries.values() {
+            match self.silence.is_silent(pending.query.node) {
+                true => drop(silent.insert(pending.query.node)),
+                false => awaited.add(local, pending.query.node, pending.sent_at),
+            }
+        }
+        for node in silent {
+            self.abandon_queries(local, node);
+        }
+    }
+
     /// Lets gets continue without the owners at this site that have become unusable, or have not replied in time.
     pub(crate) fn end_site_waits_of_gets(&mut self, local: &mut ShardContext<'_>) {
         for id in self.gets.ids_where(|get| get.site_wait_end.is_some() && get.fsm.is_awaiting_owner()) {
@@ -840,6 +877,7 @@ impl Coordinator {
     }
 
     fn send_query(&mut self, local: &mut ShardContext<'_>, pending: PendingQuery) {
+        self.silence.set_timer(local.cx);
         let Some(get) = self.gets.get(pending.get) else { return debug_panic!("the get has ended") };
         let query_id = local.cx.next_request_id();
         let to = pending.query.node;
@@ -1025,7 +1063,7 @@ fn session_context(cx: &StepContext, key: &Key, contexts: &[Bytes]) -> Result<Co
 }
 
 /// Returns the object of a get that had no projection.
-fn whole(object: ReadObject) -> Result<Object, GetError> {
+pub(crate) fn whole(object: ReadObject) -> Result<Object, GetError> {
     let ReadObject::Whole(object) = object else {
         debug_panic!("a get without a projection returned an excerpt");
         return Err(GetError::Other);

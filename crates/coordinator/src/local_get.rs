@@ -9,6 +9,9 @@
 //! arrived, because a write may have been acknowledged in between. Only one request per peer is in flight, so the
 //! batches grow with the load.
 //!
+//! The peer's digest includes writes that it has not synced, so it proves no durable copy. A put that may change nothing needs that
+//! proof. The others, such as increments, use a local get for their read.
+//!
 //! Anything unusual turns the get into an ordinary one (`get.rs`): different digests, a staged write, a purged CRDT
 //! value, a read error, a late reply, or a change of the layout or of the local replica's eligibility.
 
@@ -24,12 +27,29 @@ use gramme_wire::PeerMessage;
 use gramme_wire::peer::{ReadDigests, ReadDigestsReply};
 
 use crate::Coordinator;
-use crate::get::{CheckedGet, GetRequester};
+use crate::get::{CheckedGet, GetRequester, whole};
 use crate::memory::MemoryPermit;
+use crate::put::{CurrentValue, PutEvent};
 use crate::read_router::Hedge;
 
 /// The time to live of a request for digests, in microseconds.
 const REQUEST_TTL_US: u64 = 5_000_000;
+
+/// The user of a local get.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum LocalReader {
+    Client(ClientRequestId),
+    Put(RequestId),
+}
+
+impl From<LocalReader> for GetRequester {
+    fn from(reader: LocalReader) -> Self {
+        match reader {
+            LocalReader::Client(request_id) => Self::Client(request_id),
+            LocalReader::Put(put) => Self::PendingPut(put),
+        }
+    }
+}
 
 /// The other owner's part in a local get.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -51,7 +71,7 @@ struct Snapshot {
 
 #[derive(Debug)]
 struct LocalGet {
-    request_id: ClientRequestId,
+    reader: LocalReader,
     get: CheckedGet,
     /// The local replica's state, or `None` while it is being loaded.
     snapshot: Option<Snapshot>,
@@ -102,11 +122,11 @@ impl LocalGets {
 }
 
 impl Coordinator {
-    /// Starts a client's get on the local replica if that is likely to succeed, and otherwise as an ordinary get.
+    /// Starts a get on the local replica if that is likely to succeed, and otherwise as an ordinary get.
     pub(crate) fn start_local_get(
         &mut self,
         local: &mut ShardContext<'_>,
-        request_id: ClientRequestId,
+        reader: LocalReader,
         get: CheckedGet,
     ) {
         let route = get
@@ -114,7 +134,7 @@ impl Coordinator {
             .filter(|_| !local.store.is_staged(local.cx, &get.hashed_key) || planted!(ConfirmStaged))
             .and_then(|quorum| self.read_router.route_locally(local, &get, &quorum));
         let Some((peer, hedge)) = route else {
-            return self.start_quorum_get(local, GetRequester::Client(request_id), get);
+            return self.start_quorum_get(local, reader.into(), get);
         };
         let id = local.cx.next_request_id();
         local.store.load_for_request(local.cx, &get.hashed_key, id);
@@ -127,7 +147,7 @@ impl Coordinator {
         }
         let confirmation = peer.map_or(Confirmation::NotNeeded, Confirmation::Awaited);
         let memory = self.memory.acquire(0);
-        let local_get = LocalGet { request_id, get, snapshot: None, confirmation, hedge, memory };
+        let local_get = LocalGet { reader, get, snapshot: None, confirmation, hedge, memory };
         self.local_gets.gets.insert(id, Box::new(local_get));
     }
 
@@ -176,6 +196,7 @@ impl Coordinator {
         let cached = result.ok().and_then(|()| store.cached(hashed_key)).filter(|cached| {
             (!cached.is_staged(cx) || planted!(ConfirmStaged))
                 && !cached.object.is_restorable(&hashed_key.key)
+                && local_get.get.is_satisfied_by(&cached.object)
         });
         let Some((cached, leaf_digest)) = cached.zip(store.eligible_leaf_digest(hashed_key.hash)) else {
             return self.convert_local_get(local, id);
@@ -232,7 +253,7 @@ impl Coordinator {
 
     /// Responds to a local get that has its snapshot and needs no further reply, unless the replicas may differ.
     fn finish_local_get(&mut self, local: &mut ShardContext<'_>, id: RequestId) {
-        let Some(LocalGet { request_id, get, snapshot: Some(snapshot), confirmation, .. }) =
+        let Some(LocalGet { reader, get, snapshot: Some(snapshot), confirmation, .. }) =
             self.local_gets.gets.remove(&id).map(|local_get| *local_get)
         else {
             return debug_panic!("the get has no snapshot");
@@ -241,11 +262,20 @@ impl Coordinator {
             Confirmation::NotNeeded => 1,
             Confirmation::Received(digest) if digest == snapshot.leaf_digest || planted!(ConfirmAny) => 2,
             Confirmation::Received(_) | Confirmation::Awaited(_) => {
-                return self.start_unconfirmed_get(local, request_id, get);
+                return self.start_unconfirmed_get(local, reader, get);
             }
         };
         self.read_router.on_local_get_served();
-        let object = snapshot.object;
+        let (request_id, object) = match (reader, snapshot.object) {
+            (LocalReader::Client(request_id), object) => (request_id, object),
+            (LocalReader::Put(put), object) => {
+                return self.on_put(
+                    local,
+                    put,
+                    PutEvent::ReadCompleted(whole(object).map(CurrentValue::confirmed)),
+                );
+            }
+        };
         local.cx.stats.record_siblings(object.sibling_count());
         let age_us = get.order.age_us(local.cx.now.monotonic);
         let found = local.get_result(&get.hashed_key.key, object, get.allow_mult, owners, age_us);
@@ -258,28 +288,28 @@ impl Coordinator {
 
     /// Starts a local get again as an ordinary get, unless it has ended.
     fn convert_local_get(&mut self, local: &mut ShardContext<'_>, id: RequestId) {
-        if let Some(LocalGet { request_id, get, .. }) = self.local_gets.gets.remove(&id).map(|get| *get) {
-            self.start_unconfirmed_get(local, request_id, get);
+        if let Some(LocalGet { reader, get, .. }) = self.local_gets.gets.remove(&id).map(|get| *get) {
+            self.start_unconfirmed_get(local, reader, get);
         }
     }
 
     fn start_unconfirmed_get(
         &mut self,
         local: &mut ShardContext<'_>,
-        request_id: ClientRequestId,
+        reader: LocalReader,
         mut get: CheckedGet,
     ) {
-        local.cx.stats.gets_unconfirmed += 1;
+        local.cx.stats.gets_unconfirmed += u64::from(matches!(reader, LocalReader::Client(_)));
         self.read_router.on_local_get_unconfirmed();
         // The partition may have been split.
         get.hashed_key.partition = local.cluster.map.layout().partition_of(get.hashed_key.hash);
-        self.start_quorum_get(local, GetRequester::Client(request_id), get);
+        self.start_quorum_get(local, reader.into(), get);
     }
 
     /// Converts all local gets, because the owners or the local replica's eligibility may have changed.
     pub(crate) fn convert_local_gets(&mut self, local: &mut ShardContext<'_>) {
         for local_get in std::mem::take(&mut self.local_gets).gets.into_values() {
-            self.start_unconfirmed_get(local, local_get.request_id, local_get.get);
+            self.start_unconfirmed_get(local, local_get.reader, local_get.get);
         }
     }
 

@@ -690,7 +690,7 @@ impl Coordinator {
                 Ok(params) => params,
                 Err(error) => return self.complete(local.cx, put_id, Err(error)),
             };
-        let copy = match self.copy_for(&request) {
+        let copy = match self.copy_for(local, &request) {
             Ok(copy) => copy,
             Err(error) => return self.complete(local.cx, put_id, Err(error)),
         };
@@ -727,6 +727,7 @@ impl Coordinator {
         let is_optional = !mutation.depends_on_value() && may_lack_writes;
         let read = (must_read(&hashed_key, &mutation, &params.order) || is_optional)
             .then(|| options_for_read(local.cluster, &params, &mutation));
+        let always_writes = is_optional || mutation.is_additive() && !params.order.uses_copy();
         let current = copy.as_deref().map(CurrentValue::of_copy);
         let draft = Draft { mutation, current, freshness: Freshness::Quorum, copy };
         let stage =
@@ -738,13 +739,11 @@ impl Coordinator {
             PendingPut { put_id, hashed_key, params, fsm, stage },
         );
         put.assign_initial_fallbacks(local);
+        let (id, key) = (put.id(), put.hashed_key.key.clone());
         match read {
-            Some(options) => {
-                let requester = GetRequester::PendingPut(put.id());
-                let key = put.hashed_key.key.clone();
-                self.start_get(local, requester, key, &options);
-            }
-            None => local.store.load_for_request(local.cx, &put.hashed_key, put.id()),
+            Some(options) if always_writes => self.confirm_for_put(local, id, key, &options),
+            Some(options) => self.start_get(local, GetRequester::PendingPut(id), key, &options),
+            None => local.store.load_for_request(local.cx, &put.hashed_key, id),
         }
     }
 

@@ -21,6 +21,7 @@ use crate::Coordinator;
 use crate::dedup::{PutId, PutRequester};
 use crate::get::{CheckedGet, GetRequester};
 use crate::key_read::KeyReader;
+use crate::local_get::LocalReader;
 use crate::route::{Choice, Ranking, is_coordinator};
 
 /// The time before a key's expiry from which reads wait for its running scripts, in milliseconds. It allows for clock skew.
@@ -102,7 +103,7 @@ impl Coordinator {
                 ReadOrder::Unordered
             }
         };
-        self.start_local_get(local, request_id, get);
+        self.start_local_get(local, LocalReader::Client(request_id), get);
     }
 
     /// Returns `true` if this node must not answer an ordered read that has entered at the node `from`.

@@ -14,6 +14,7 @@ use gramme_cluster::Path;
 use gramme_ring::{NodeId, PartitionId};
 use gramme_shard::ShardContext;
 use gramme_step::{Effect, Input, Instant, StepContext, Timer};
+use gramme_wire::peer::{Claim, Phase};
 
 use crate::Coordinator;
 
@@ -65,6 +66,12 @@ pub(crate) fn next_hop(local: &ShardContext<'_>, node: NodeId) -> NodeId {
     if let Path::Via(relay) = local.cluster.coordination.route(node).path { relay } else { node }
 }
 
+/// Returns `true` if `node` stops as planned, and has ended its puts and locks. Its silence is then part of normal operation.
+pub(crate) fn has_handed_over(local: &ShardContext<'_>, node: NodeId) -> bool {
+    let route = local.cluster.coordination.route(node);
+    route.phase == Phase::Stopping && route.claim == Claim::Nothing
+}
+
 impl Silence {
     pub(crate) fn is_silent(&self, peer: NodeId) -> bool {
         matches!(self.links.get(&peer), Some(Link::Silent { .. }))
@@ -88,7 +95,9 @@ impl Silence {
         let is_lost =
             |owner| matches!(local.cluster.coordination.route(owner).path, Path::Unknown | Path::None);
         let mut others = local.cluster.map.layout().other_owners(partition, local.cx.local_id());
-        others.any(|owner| self.is_silent(owner) || is_late && is_lost(owner))
+        others.any(|owner| {
+            (self.is_silent(owner) || is_late && is_lost(owner)) && !has_handed_over(local, owner)
+        })
     }
 
     /// Makes the shard check the waiting requests and locks soon.
@@ -110,7 +119,10 @@ impl Coordinator {
             }
         });
         peers.extend(self.silence.links.keys());
-        if !peers.is_empty() || self.forwards.len() + self.lock_sets.len() > 0 || !self.gates.is_empty() {
+        if !peers.is_empty()
+            || self.forwards.len() + self.lock_sets.len() + self.queries.len() > 0
+            || !self.gates.is_empty()
+        {
             self.silence.set_timer(local.cx);
         }
         local.cx.out.extend(peers.into_iter().map(Effect::ProbeLink));
@@ -120,6 +132,7 @@ impl Coordinator {
     fn check_waits(&mut self, local: &mut ShardContext<'_>) -> AwaitedPeers {
         let mut awaited = AwaitedPeers::default();
         self.check_forwards(local, &mut awaited);
+        self.check_queries(local, &mut awaited);
         self.check_lock_sets(local, &mut awaited);
         self.check_holders(local, &mut awaited);
         awaited

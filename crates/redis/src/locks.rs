@@ -30,9 +30,6 @@ use crate::executor::Executor;
 use crate::operation::{KeyOperation, StepGroup};
 use crate::plan::{Derived, Step};
 
-/// The maximum number of private copies that are created together. The reply for each can contain a whole string.
-const MAX_CONCURRENT_OPENS: usize = 8;
-
 /// The keys that a request uses, and what it needs from their locks.
 #[derive(Default)]
 pub(crate) struct LockRequest {
@@ -281,25 +278,6 @@ impl Executor<'_> {
             failure: None,
         });
         self.locks = Some(Locks { keys, held, program });
-        Ok(())
-    }
-
-    /// Creates the private copies of some locked keys together, so that time stands still for all of them from about the same instant.
-    pub(crate) async fn open_copies(&mut self, keys: &[&Key]) -> Outcome<()> {
-        let summary = Projection::default();
-        let is_new = |key: &&Key| {
-            self.locks
-                .as_ref()
-                .and_then(|locks| locks.access(key))
-                .is_some_and(|access| access.copy == CopyState::New)
-        };
-        let unopened = Vec::from_iter(keys.iter().copied().filter(is_new));
-        for keys in unopened.chunks(MAX_CONCURRENT_OPENS) {
-            let results = join_all(keys.iter().map(|key| self.get(key, Some(&summary)))).await;
-            for (key, result) in keys.iter().zip(results) {
-                result.map_err(|failed| self.fail(key, &failed))?;
-            }
-        }
         Ok(())
     }
 

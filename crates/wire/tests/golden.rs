@@ -836,7 +836,8 @@ fn second_version_messages() -> Vec<PeerMessage> {
         LockedStep::Read { is_first: false, projection: Some(Box::default()) },
         LockedStep::Commit,
     ];
-    let ticket = LockTicket { lock, coordinator, turn: 7, is_settled: true };
+    let ticket =
+        LockTicket { lock, coordinator, turn: 7, is_settled: true, locked_at: gramme_object::Timestamp(10) };
     let orders = [PutOrder::Unordered, PutOrder::Barrier]
         .into_iter()
         .chain(steps.map(|step| PutOrder::Locked(ticket, step)));

@@ -6,12 +6,18 @@
 
 use std::sync::Arc;
 
-use gramme_object::{CrdtWrite, Key, Object};
+use gramme_cluster::MAX_WRITE_DELAY_MS;
+use gramme_object::{CrdtWrite, Key, Object, Sibling, Timestamp};
 use gramme_quorum::PutError;
-use gramme_wire::peer::{Put, PutOrder};
+use gramme_shard::ShardContext;
+use gramme_wire::peer::{LockTicket, Put, PutOrder};
 
 use super::LOCK_LOST;
 use crate::Coordinator;
+
+/// The age of its timestamp up to which a copy can be used, in milliseconds. It leaves time to replicate the commit within
+/// [`MAX_WRITE_DELAY_MS`].
+const MAX_COPY_AGE_MS: u64 = MAX_WRITE_DELAY_MS / 2;
 
 /// The uncommitted state of a locked key.
 #[derive(Clone, Debug)]
@@ -21,17 +27,33 @@ pub(crate) struct PrivateCopy {
     pub(crate) base: Arc<Object>,
 }
 
+/// Returns the timestamp with which a copy of `object` begins, at the latest `issued`.
+pub(crate) fn copy_timestamp(ticket: LockTicket, object: &Object, issued: Timestamp) -> Timestamp {
+    // A put that was queued before the lock may have found the key expired.
+    let has_expired = |sibling: &Sibling| sibling.expires_at_ms.is_some_and(|at_ms| at_ms <= issued.millis());
+    if !ticket.is_settled && object.versions().values().any(has_expired) {
+        return issued;
+    }
+    ticket.locked_at.max(object.newest_timestamp().next()).min(issued)
+}
+
 impl Coordinator {
     /// Returns the copy with which a put continues, or `None` if it begins one or uses none.
     ///
     /// # Errors
-    /// Returns [`LOCK_LOST`] if the copy has ended with its lock.
-    pub(crate) fn copy_for(&self, put: &Put) -> Result<Option<Box<PrivateCopy>>, PutError> {
+    /// Returns [`LOCK_LOST`] if the copy has ended with its lock, or is too old.
+    pub(crate) fn copy_for(
+        &self,
+        local: &ShardContext<'_>,
+        put: &Put,
+    ) -> Result<Option<Box<PrivateCopy>>, PutError> {
         let Some(ticket) = put.order.ticket().filter(|_| put.order.uses_copy() && !put.order.begins_copy())
         else {
             return Ok(None);
         };
-        let copy = self.gates.copy(&put.key, ticket).ok_or(LOCK_LOST)?;
+        let now_ms = local.cluster.clock.now_ms(local.cx.now);
+        let is_recent = |copy: &&PrivateCopy| now_ms <= copy.write.now_ms() + MAX_COPY_AGE_MS;
+        let copy = self.gates.copy(&put.key, ticket).filter(is_recent).ok_or(LOCK_LOST)?;
         Ok(Some(Box::new(copy.clone())))
     }
 

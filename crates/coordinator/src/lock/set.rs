@@ -13,21 +13,19 @@ use std::sync::Arc;
 
 use gramme_api::{ClientLock, ClientUnlock, CommandOrdering, LockGrant, LockPurpose, Response};
 use gramme_base::{Backoff, ClusterVersion, debug_panic, planted};
-use gramme_object::Key;
+use gramme_object::{Key, Timestamp};
 use gramme_quorum::{PutError, ReplicaError};
 use gramme_ring::{KeyHash, NodeId};
 use gramme_shard::ShardContext;
 use gramme_step::{ClientRequestId, Instant, RequestId, StepContext, Timer};
 use gramme_wire::PeerMessage;
-use gramme_wire::peer::{
-    Lock, LockAction, LockId, LockMode, LockOutcome, LockReply, LockTicket, LockedKey, Phase,
-};
+use gramme_wire::peer::{Lock, LockAction, LockId, LockMode, LockOutcome, LockReply, LockTicket, LockedKey};
 
 use super::MESSAGE_TTL_US;
 use super::gate::turn_bit;
 use crate::forward::not_coordinator;
 use crate::route::{Choice, Ranking};
-use crate::silence::{AwaitedPeers, next_hop};
+use crate::silence::{AwaitedPeers, has_handed_over, next_hop};
 use crate::table::{Entry, Request, RequestTable};
 use crate::{Coordinator, failed_at};
 
@@ -183,7 +181,7 @@ impl Entry<LockSet> {
         }
     }
 
-    fn tickets(&self, cx: &StepContext, turn: u8) -> Vec<Option<LockTicket>> {
+    fn tickets(&self, cx: &StepContext, turn: u8, locked_at: Timestamp) -> Vec<Option<LockTicket>> {
         let ticket = |(_, state): &(KeyHash, KeyState)| {
             let KeyState::Held { target, is_settled } = *state else { return None };
             let lock = self.lock_id(cx, target);
@@ -192,6 +190,7 @@ impl Entry<LockSet> {
                 coordinator: target.coordinator,
                 turn,
                 is_settled: is_settled && turn == 0,
+                locked_at,
             })
         };
         self.keys.iter().map(ticket).collect()
@@ -385,10 +384,11 @@ impl Coordinator {
     fn grant_set(&mut self, local: &mut ShardContext<'_>, id: RequestId) {
         let Some(set) = self.lock_sets.sets.get_mut(id) else { return debug_panic!("the set has ended") };
         let cx = &mut *local.cx;
+        let locked_at = Timestamp::from_micros(local.cluster.clock.write_time_us(cx.now));
         for (turn, client) in (0..).zip(&set.clients) {
             cx.reply(
                 *client,
-                Response::Lock(Ok(LockGrant { set: id.0, turn, tickets: set.tickets(cx, turn) })),
+                Response::Lock(Ok(LockGrant { set: id.0, turn, tickets: set.tickets(cx, turn, locked_at) })),
             );
         }
         let name = set.name.clone();
@@ -528,18 +528,21 @@ impl Coordinator {
             let Some(set) = self.lock_sets.sets.get_mut(id) else { continue };
             let mut coordinators =
                 set.keys.iter().filter_map(|(hash, state)| Some((*hash, state.target()?.coordinator)));
-            // A node that stops as planned exits only after its keys were released. The set may still need its other keys.
+            // The set may still need its other keys after a node has handed over.
             let is_held = matches!(set.stage, Stage::Held { .. });
-            let has_stopped =
-                |node| is_held && local.cluster.coordination.route(node).phase == Phase::Stopping;
-            let failed = coordinators
-                .clone()
-                .find(|(_, node)| self.silence.has_failed(local, *node) && !has_stopped(*node));
+            let is_lost =
+                |node| self.silence.has_failed(local, node) && !(is_held && has_handed_over(local, node));
+            let failed = coordinators.clone().find(|(_, node)| is_lost(*node));
             match (set.stage, failed) {
                 (Stage::Forming, _) => {}
                 (Stage::Paused(owner), _) => awaited.add(local, owner, set.started_at),
                 (Stage::Acquiring { .. }, Some((hash, node))) => {
-                    self.on_obstacle(local, id, hash, Obstacle::Silent(node));
+                    let obstacle = if has_handed_over(local, node) {
+                        Obstacle::Handover(node)
+                    } else {
+                        Obstacle::Silent(node)
+                    };
+                    self.on_obstacle(local, id, hash, obstacle);
                 }
                 (Stage::Held { .. }, Some(_)) => self.abandon_set(local, id),
                 (Stage::Acquiring { sent_at: since, .. } | Stage::Held { since, .. }, None) => {

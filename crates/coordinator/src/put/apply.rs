@@ -18,7 +18,7 @@ use gramme_vclock::{Actor, Dot};
 use gramme_wire::peer::{DiskPressure, LockedStep, PutOrder, PutOutput};
 
 use super::{CompleteReads, Draft, Execution, PutParams, ScriptOutcome, execute};
-use crate::lock::{LOCK_LOST, PrivateCopy};
+use crate::lock::{LOCK_LOST, PrivateCopy, copy_timestamp};
 use crate::memory::InFlightMemory;
 use crate::route::is_preferred_owner;
 
@@ -36,6 +36,11 @@ pub(crate) struct CurrentValue {
 impl CurrentValue {
     pub(crate) fn new(object: Object, get: &GetFsm) -> Self {
         Self { object, agreeing_owners: if get.replicas_agree() { get.owners_responded() } else { 0 } }
+    }
+
+    /// Returns the local state of a key that another owner has confirmed, but may not have synced.
+    pub(crate) const fn confirmed(object: Object) -> Self {
+        Self { object, agreeing_owners: 1 }
     }
 
     pub(super) fn of_copy(copy: &PrivateCopy) -> Self {
@@ -179,7 +184,7 @@ pub(super) fn apply_mutation(
         *is_unanimous = copies > 0;
     }
     let time = cluster.clock.time(cx.now);
-    let mut new_version = next_version(local, hashed_key, &object, params.timestamp_limit)?;
+    let mut new_version = next_version(local, hashed_key, &object, params)?;
     let dot = new_version.dot;
     if let Some(complete_at_ms) = params.options.backdate_to_ms {
         new_version.stamp = backdate(local, partition, &object, complete_at_ms, new_version.stamp);
@@ -239,12 +244,16 @@ fn next_version(
     local: &mut ShardContext<'_>,
     HashedKey { key, partition, .. }: &HashedKey,
     object: &Object,
-    timestamp_limit: Option<Timestamp>,
+    params: &PutParams,
 ) -> Result<NewVersion, PutError> {
     let ShardContext { cx, cluster, store } = local;
     let now = Timestamp::from_micros(cluster.clock.write_time_us(cx.now));
     cx.hybrid_clock.observe(key, object.newest_timestamp(), now);
-    let stamp = limit_timestamp(cx.hybrid_clock.issue(key, now), timestamp_limit, object)?;
+    let issued = cx.hybrid_clock.issue(key, now);
+    let stamp = match params.order.ticket().filter(|_| params.order.begins_copy()) {
+        Some(ticket) => copy_timestamp(ticket, object, issued),
+        None => limit_timestamp(issued, params.timestamp_limit, object)?,
+    };
     Ok(NewVersion { dot: store.next_dot(cx, *partition), stamp, random: cx.random() })
 }
 

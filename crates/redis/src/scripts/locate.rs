@@ -29,8 +29,10 @@ use crate::session::Session;
 /// A script that accesses no key still runs on `KEYS[1]`, so that it does not divide its block.
 pub(crate) async fn locate(memory: &mut RequestMemory<'_>, plan: Plan, is_in_block: bool) -> Outcome<Plan> {
     let Plan::Barrier(barrier) = plan else { return Ok(plan) };
-    let (script, bucket, read_only) = match *barrier {
-        BarrierCommand::Script(ScriptCommand::Eval { script, bucket, read_only }) if !script.can_lock => {
+    let (mut script, bucket, read_only) = match *barrier {
+        BarrierCommand::Script(ScriptCommand::Eval { script, bucket, read_only })
+            if is_in_block || !script.can_lock =>
+        {
             (script, bucket, read_only)
         }
         other => return Ok(other.into()),
@@ -48,6 +50,11 @@ pub(crate) async fn locate(memory: &mut RequestMemory<'_>, plan: Plan, is_in_blo
         memory.reservation.end_transfer();
         accessed = Box::pin(probe(memory.session, script.clone(), read_only)).await?;
     }
+    // A block locks the declared keys of its scripts in advance, which does not help one that uses another key instead.
+    if script.can_lock && accessed.as_ref().is_none_or(|name| declares(&script, name)) {
+        return Ok(ScriptCommand::Eval { script, bucket, read_only }.into());
+    }
+    script.can_lock = false;
     // A script gets the error for an invalid name only if it uses that name.
     let key = accessed
         .or(declared)
@@ -56,6 +63,10 @@ pub(crate) async fn locate(memory: &mut RequestMemory<'_>, plan: Plan, is_in_blo
         Some(key) => Plan::Steps(vec![script_step(key, script, read_only)], Fold::First),
         None => ScriptCommand::Eval { script, bucket, read_only }.into(),
     })
+}
+
+fn declares(script: &Script, name: &Bytes) -> bool {
+    matches!(&script.program, Program::Lua { keys, .. } if keys.contains(name))
 }
 
 /// Returns the name of the first key that a script accesses, if any.

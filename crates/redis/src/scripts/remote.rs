@@ -10,6 +10,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use gramme_lua::Abort;
 use gramme_object::{Key, MutationError, Program, Script};
+use gramme_quorum::PutError;
 use gramme_resp::Reply;
 use gramme_runtime::requests::RequestError;
 use gramme_wire::peer::LockMode;
@@ -19,7 +20,7 @@ use super::jobs::{self, Attempt};
 use super::messages::take_messages;
 use super::sandbox::{Data, Sandbox};
 use super::{ReadOnly, render};
-use crate::error::{Outcome, from_request_error};
+use crate::error::{Outcome, coded, from_request_error};
 use crate::executor::Executor;
 use crate::locks::{Copies, LockRequest};
 use crate::operation::StepGroup;
@@ -101,7 +102,6 @@ impl Executor<'_> {
         read_only: Option<ReadOnly>,
     ) -> Outcome {
         let keys = declared_keys(self.key_types, &script, bucket);
-        self.open_copies(&Vec::from_iter(&keys)).await?;
         let (sender, mut calls) = mpsc::unbounded_channel();
         let remote = RemoteKeys { keys, read_only, calls: sender };
         let peer = self.peer;
@@ -113,7 +113,9 @@ impl Executor<'_> {
         };
         let finished = jobs::start_blocking(self.server, client, work);
         // The channel closes when the job ends.
+        let mut call_count = 0_u64;
         while let Some((call, reply_to)) = calls.recv().await {
+            call_count += 1;
             // The script keeps what it needs of a reply in its own memory.
             let mark = self.memory.mark();
             let reply = self.run_call(call).await;
@@ -124,6 +126,13 @@ impl Executor<'_> {
         }
         let outcome = match finished.await {
             Ok((encoded, is_aborted)) => self.take_result(encoded, is_aborted),
+            Err(PutError::Overloaded) if call_count > 0 => Err(coded(
+                "TRYAGAIN",
+                format_args!(
+                    "the script has timed out after {call_count} calls, each of which takes a round trip because it has several \
+                     keys; nothing was changed"
+                ),
+            )),
             Err(failed) => Err(from_request_error(&RequestError::Put(failed))),
         };
         outcome.inspect_err(|error| self.fail_program(error))

@@ -1,6 +1,6 @@
 //! The locks that order requests on several keys, and the place of a put among the other requests for its key.
 
-use gramme_object::{Key, Projection};
+use gramme_object::{Key, Projection, Timestamp};
 use gramme_ring::NodeId;
 
 use crate::message::messages;
@@ -25,6 +25,8 @@ pub struct LockTicket {
     pub turn: u8,
     /// Whether all earlier writes of the key have ended, so that any quorum has its current value.
     pub is_settled: bool,
+    /// The time at which the client had all its locks. Its private copies begin then, so that no key expires between two commands.
+    pub locked_at: Timestamp,
 }
 
 /// A key, and the access that a lock gives to it.
@@ -124,7 +126,7 @@ pub enum LockedStep {
 
 gramme_base::structs! {
     LockId { node: NodeId, set: u64, attempt: u32 }
-    LockTicket { lock: LockId, coordinator: NodeId, turn: u8, is_settled: bool }
+    LockTicket { lock: LockId, coordinator: NodeId, turn: u8, is_settled: bool, locked_at: Timestamp }
     LockedKey { hash: u64, key: Key, mode: LockMode }
 }
 

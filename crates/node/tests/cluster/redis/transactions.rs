@@ -229,6 +229,7 @@ fn commands_on_several_keys_reply_as_redis_does() -> anyhow::Result<()> {
             "MULTI\nEVAL_RO return(redis.call('mget',KEYS[1],KEYS[2])) 2 m other\nEXEC",
             "+OK|+QUEUED|*1|*2|$1|4|$1|1|",
         ),
+        ("MULTI\nEVAL return(redis.call('incr',ARGV[1])) 2 m other undeclared\nEXEC", "+OK|+QUEUED|*1|:1|"),
         // As in Redis, an error keeps the earlier writes, whereas an undeclared key discards them.
         ("EVAL redis.call('incr',KEYS[1])redis.call('incr',KEYS[2]) 2 m s", "-WRONGTYPE"),
         (
@@ -270,6 +271,24 @@ fn key_that_script_extends_is_never_absent_and_then_present() -> anyhow::Result<
             }
         })?;
     }
+    Ok(())
+}
+
+#[test]
+fn no_key_expires_during_block_that_moves_it() -> anyhow::Result<()> {
+    supervise!();
+    let dev = TestCluster::start(3)?;
+    let mut client = RawClient::connect(dev.redis(0))?;
+    let outlast = "local_SP_t=redis.call('TIME')[1];repeat_SP_redis.call('MGET',KEYS[1],KEYS[2])until(redis.call('TIME')[1]-t>1)";
+    let block =
+        format!("MULTI\nEXISTS old\nEVAL {outlast} 2 a b\nRENAMENX old new\nPERSIST new\nEXEC\nGET new");
+    let mut replies = String::new();
+    // The key expires too early if the machine is very slow.
+    while replies.is_empty() || replies.contains("|*4|:0|") {
+        client.expect("SET old v PX 900", "+OK|")?;
+        replies = client.query(&block)?;
+    }
+    ensure!(replies.ends_with("|*4|:1|$-1|:1|:1|$1|v|"), "{replies}");
     Ok(())
 }
 
