@@ -8,7 +8,7 @@
 //! The table holds tens of thousands of entries, and a completed entry is usually not accessed again until it
 //! is evicted. Entries are therefore stored in a single ring buffer and keep no other allocations alive.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::hash::BuildHasher;
 
 use foldhash::quality::FixedState;
@@ -16,7 +16,7 @@ use gramme_base::planted;
 use gramme_object::{Key, Reply};
 use gramme_quorum::PutError;
 use gramme_ring::NodeId;
-use gramme_step::{ClientRequestId, Instant, RequestId};
+use gramme_step::{ClientRequestId, Instant, RequestId, Table};
 use gramme_vclock::Context;
 use gramme_wire::peer::{Put, PutOutput};
 use smallvec::SmallVec;
@@ -47,7 +47,7 @@ pub(crate) enum PutRequester {
 /// number.
 ///
 /// The request number is the first field because it decides most comparisons.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct PutId {
     pub(crate) request: u64,
     pub(crate) origin: u64,
@@ -139,7 +139,7 @@ pub(crate) struct DedupTable {
     /// The sequence number of the oldest entry in the put deduplication table. `index` maps put IDs to these
     /// sequence numbers.
     first: usize,
-    index: BTreeMap<PutId, usize>,
+    index: Table<PutId, usize>,
 }
 
 impl DedupTable {

@@ -20,6 +20,7 @@ use gramme_api::{CoordinatorScope, HashedKey};
 use gramme_base::{ClusterVersion, planted};
 use gramme_cluster::{ClusterState, Path, Route};
 use gramme_object::Key;
+use gramme_ring::change::Assignment;
 use gramme_ring::{KeyHash, NodeId, PartitionId};
 use gramme_router::RoutingGroup;
 use gramme_shard::ShardContext;
@@ -51,6 +52,8 @@ pub(crate) struct Ranking<'a> {
     cluster: &'a ClusterState,
     local_id: NodeId,
     partition: PartitionId,
+    /// The owners that serve reads.
+    read_set: &'a [NodeId],
     group: RoutingGroup,
     /// Whether one owner must coordinate the put.
     pub(crate) is_routed: bool,
@@ -88,13 +91,14 @@ impl<'a> Ranking<'a> {
     }
 
     /// Ranks the owners for keys that have one coordinator in the cluster.
-    const fn of_group(
+    fn of_group(
         cluster: &'a ClusterState,
         local_id: NodeId,
         partition: PartitionId,
         group: RoutingGroup,
     ) -> Self {
-        Self { cluster, local_id, partition, group, is_routed: true, zone: None, locked_at: None }
+        let read_set = cluster.map.layout().assignment(partition).map_or(&[][..], Assignment::read_set);
+        Self { cluster, local_id, partition, read_set, group, is_routed: true, zone: None, locked_at: None }
     }
 
     fn route(&self, owner: NodeId) -> Route {
@@ -108,8 +112,7 @@ impl<'a> Ranking<'a> {
 
     /// Returns the position of an owner among those in the same phase.
     fn position(&self, owner: NodeId) -> impl Ord + use<> {
-        let serves_reads = self.cluster.map.read_owners(self.partition).any(|other| other == owner);
-        (!serves_reads, self.is_remote(owner), self.group.rank(owner))
+        (!self.read_set.contains(&owner), self.is_remote(owner), self.group.rank(owner))
     }
 
     /// Returns `true` if each zone has its own coordinator, and `owner` is not in the zone of the put.

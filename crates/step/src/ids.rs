@@ -26,7 +26,7 @@ impl Add<u64> for Instant {
 }
 
 /// The ID of a request between nodes, which its reply repeats. The sender chooses it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RequestId(pub u64);
 
 /// The sequence number of a write batch. Each run numbers a shard's batches consecutively from 1.

@@ -11,6 +11,7 @@ mod meta;
 mod ops;
 mod space_use;
 mod step_context;
+mod table;
 mod throttle;
 mod timers;
 
@@ -31,5 +32,6 @@ pub use ops::{
 };
 pub use space_use::SpaceUse;
 pub use step_context::{GlobalTask, MissedWrite, StepContext, max_requests_per_shard, shard_for};
+pub use table::Table;
 pub use throttle::{REPAIR_WEIGHT, Throttled, ThrottledTasks, adapt};
 pub use timers::{Timer, Timers};

@@ -13,7 +13,7 @@ use gramme_object::Key;
 use gramme_quorum::PutError;
 use gramme_ring::{KeyHash, NodeId};
 use gramme_shard::ShardContext;
-use gramme_step::{Input, Instant, RequestId, StepContext, shard_for};
+use gramme_step::{Input, Instant, RequestId, StepContext, Table, shard_for};
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{
     Degradation, Lock, LockAction, LockId, LockMode, LockOutcome, LockReply, LockTicket, LockedKey,
@@ -44,7 +44,7 @@ pub(crate) struct Gates {
     /// The keys that have lost their last holder.
     released: VecDeque<Key>,
     /// The puts that end a holder's turn.
-    last_writes: BTreeMap<PutId, LastWrite>,
+    last_writes: Table<PutId, LastWrite>,
 }
 
 #[derive(Debug)]

@@ -5,12 +5,12 @@
 //! precede those of its holder, which precede all others. Until the last of these has ended, the queue is *ordered*. All puts
 //! then wait in it, and reads wait for them through a *barrier*.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 
 use gramme_base::{debug_panic, planted};
 use gramme_object::Key;
 use gramme_quorum::{GetOptions, PutOptions};
-use gramme_step::{Instant, RequestId, StepContext, Timer};
+use gramme_step::{Instant, RequestId, StepContext, Table, Timer};
 use gramme_wire::peer::Put;
 use smallvec::SmallVec;
 
@@ -26,11 +26,11 @@ struct Position(u64);
 /// The running and waiting puts of all busy keys.
 #[derive(Debug, Default)]
 pub(crate) struct PutQueues {
-    queues: BTreeMap<Key, Queue>,
+    queues: Table<Key, Queue>,
     /// The running puts. A batch has the ID of its first put.
-    running: BTreeMap<PutId, Running>,
+    running: Table<PutId, Running>,
     /// The keys whose next batch waits for a timer.
-    delayed: BTreeMap<RequestId, Key>,
+    delayed: Table<RequestId, Key>,
     /// The puts that wait in a queue, or for a lock.
     waiting: RequestTable<WaitingPut>,
     last_position: Position,
@@ -107,7 +107,7 @@ impl PutQueues {
         self.waiting.len()
     }
 
-    /// Returns the puts that are waiting or are part of a batch of several puts, with their keys.
+    /// Returns the puts that are waiting or are part of a batch of several puts, with their keys, in any order.
     pub(crate) fn puts(&self) -> impl Iterator<Item = (PutId, &Key)> {
         let combined = self.running.values().flat_map(|batch| &batch.puts);
         self.waiting.iter().chain(combined).map(|each| (each.put_id, &each.put.key))

@@ -18,7 +18,7 @@ use gramme_connections::PauseDetector;
 use gramme_object::{Key, MutationError};
 use gramme_quorum::{Interruption, PutError};
 use gramme_replica::Replica;
-use gramme_step::{BatchSeq, ClientRequestId, Effect, Input, Now};
+use gramme_step::{BatchSeq, ClientRequestId, Effect, Input, Now, Table};
 use gramme_transport::raw::{Connection, ConnectionEvent, ConnectionId, RecvPermit};
 use gramme_wire::PeerMessage;
 use tokio::sync::{mpsc, watch};
@@ -155,7 +155,7 @@ pub(super) struct ShardIoState {
     /// The numbers of the last written and last synced batch that were reported to the shard.
     reported_progress: (u64, u64),
     timer: Option<u64>,
-    pending: BTreeMap<ClientRequestId, PendingRequest>,
+    pending: Table<ClientRequestId, PendingRequest>,
     /// The pending watches of native clients, by connection and call ID.
     native_watches: BTreeMap<(ConnectionId, u64), ClientRequestId>,
     /// The time of the next search for watches whose client has gone, or `None` if there are no watches.

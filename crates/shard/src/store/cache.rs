@@ -35,7 +35,7 @@ use bytes::Bytes;
 use foldhash::fast::FixedState;
 use gramme_api::{HashedKey, Namespace};
 use gramme_base::debug_panic;
-use gramme_step::{BatchSeq, CachedObject, Instant, KeyOp};
+use gramme_step::{BatchSeq, CachedObject, Instant, KeyOp, Table};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::decode_cached;
@@ -72,9 +72,6 @@ const LARGE_OBJECT_BYTES: usize = 16 << 10;
 const MAX_MOVED_BYTES: usize = 64 << 10;
 /// The inverse of the share of the working set that is reserved for entries on probation.
 const PROBATION_DIVISOR: u64 = 10;
-
-#[allow(clippy::disallowed_types, reason = "never iterated, so its order is not observable")]
-type Table<K, V> = std::collections::HashMap<K, V, FixedState>;
 
 /// A key that is being loaded, has a staged write, or was loaded or became durable in this step.
 #[derive(Debug)]

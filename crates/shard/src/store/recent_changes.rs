@@ -3,13 +3,9 @@
 //! A read of several keys needs no locks if none of them has changed since it began. The cache cannot tell, because it may have
 //! evicted a key that has just changed.
 
-#![allow(clippy::disallowed_types, reason = "the maps are never iterated, so their order is not observable")]
-
-use std::collections::HashMap;
-
 use foldhash::fast::FixedState;
 use gramme_ring::KeyHash;
-use gramme_step::Instant;
+use gramme_step::{Instant, Table};
 
 /// The minimum time for which a change is remembered, in microseconds.
 const PERIOD_US: u64 = 250_000;
@@ -18,7 +14,7 @@ const PERIOD_US: u64 = 250_000;
 #[derive(Debug, Default)]
 struct Period {
     started_at: Instant,
-    changes: HashMap<u64, Instant, FixedState>,
+    changes: Table<u64, Instant>,
 }
 
 #[derive(Debug, Default)]
@@ -30,8 +26,7 @@ pub(super) struct RecentChanges {
 impl RecentChanges {
     pub(super) fn record(&mut self, hash: KeyHash, now: Instant) {
         if now.since(self.current.started_at) >= PERIOD_US {
-            let changes =
-                HashMap::with_capacity_and_hasher(self.current.changes.len(), FixedState::default());
+            let changes = Table::with_capacity_and_hasher(self.current.changes.len(), FixedState::default());
             self.previous = std::mem::replace(&mut self.current, Period { started_at: now, changes });
         }
         self.current.changes.insert(hash.0, now);
