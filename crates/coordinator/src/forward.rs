@@ -255,6 +255,9 @@ impl Coordinator {
             // No other owner has responded, and an error that names them would hide the cause.
             return self.complete(local.cx, put_id, Err(PutError::ClockSkew));
         }
+        if rejection == Some(&LOCK_LOST) {
+            return self.complete(local.cx, put_id, Err(LOCK_LOST));
+        }
         let mut forward = PendingForward::new(local.cx, put_id, hashed_key, put, Vec::new());
         // The next owner would ignore the claim of a skipped one.
         let must_wait = rejection.is_some_and(|rejection| match rejection {

@@ -10,8 +10,10 @@ use std::collections::BTreeMap;
 
 use gramme_api::{ClientGet, Response};
 use gramme_base::debug_panic;
+use gramme_object::Key;
 use gramme_shard::ShardContext;
 use gramme_step::{Candidate, ClientRequestId, RequestId, StepContext};
+use gramme_wire::peer::LockId;
 
 use crate::Coordinator;
 use crate::get::CheckedGet;
@@ -27,6 +29,8 @@ pub(crate) enum KeyReader {
     Index(Box<Candidate>),
     /// A client's get, which waits for a [barrier](crate::read_order) instead of a read.
     Barrier(ClientRequestId, Box<CheckedGet>),
+    /// The grant of a lock, which waits for a barrier too.
+    Grant(Key, LockId),
 }
 
 /// The reads in flight, by the ID of their get.
@@ -75,6 +79,9 @@ impl Coordinator {
             }
             (KeyReader::Barrier(client, get), Response::Put(outcome)) => {
                 self.on_barrier(local, client, *get, &outcome);
+            }
+            (KeyReader::Grant(key, lock), Response::Put(outcome)) => {
+                self.on_grant_barrier(local.cx, &key, lock, &outcome)
             }
             _ => debug_panic!("a request had the response of another kind"),
         }

@@ -28,7 +28,7 @@ mod script;
 
 use std::sync::Arc;
 
-use gramme_api::{BucketDurability, BucketProperties, ClientPut, HashedKey, Response};
+use gramme_api::{BucketDurability, BucketProperties, ClientPut, CommandOrdering, HashedKey, Response};
 use gramme_base::{Codec, debug_panic, planted};
 use gramme_cluster::{ClusterState, PartitionMap, QuorumSpec};
 use gramme_object::{
@@ -62,7 +62,7 @@ use crate::dedup::{DedupResult, DedupWindow, PutId, PutRequester};
 use crate::fallback::{assign_fallback, assign_fallbacks_for_unreachable, max_fallbacks};
 use crate::forward::not_coordinator;
 use crate::get::GetRequester;
-use crate::lock::{PrivateCopy, drop_ticket};
+use crate::lock::{LOCK_LOST, PrivateCopy, drop_ticket};
 use crate::route::{Choice, Ranking};
 use crate::strict::{check_can_propose, is_strict_read};
 use crate::table::{Entry, Request};
@@ -629,7 +629,9 @@ impl Coordinator {
         let ShardContext { cx, store, .. } = local;
         let no_coordinator = |failure| PutError::NoCoordinator(failed_at(cx.local_id(), failure));
         if !store.owns(hashed_key.partition) {
-            return Err(no_coordinator(ReplicaError::NotOwner));
+            // The new owners have not waited for the lock, so the put would follow later ones there.
+            let is_holder = put.order.ticket().is_some();
+            return Err(if is_holder { LOCK_LOST } else { no_coordinator(ReplicaError::NotOwner) });
         }
         if put.order.is_barrier() {
             return Ok(());
@@ -645,14 +647,14 @@ impl Coordinator {
 
     /// Checks whether this node's disk, peers and clock allow it to coordinate a put.
     pub(crate) fn check_can_write(&self, local: &ShardContext<'_>, put: &peer::Put) -> Result<(), PutError> {
-        let ShardContext { cx, cluster, store } = local;
+        let ShardContext { cx, cluster, .. } = local;
         let has_value = !put.mutation.op.is_delete();
         if !cx.has_disk_space_for(SpaceUse::Frees) && !is_strict_read(put) {
             return Err(PutError::DiskFull);
         }
         // If the disk is more than a second behind, reject the put now with `Overloaded`, so that another
         // owner or a retry can serve it.
-        if cx.is_disk_lagging() || store.is_full(cx, Priority::Foreground) {
+        if is_disk_behind(local) {
             return Err(PutError::Overloaded);
         }
         // A put that fails for lack of acknowledgments would still be stored, and reach the other owners later.
@@ -1040,6 +1042,10 @@ impl Coordinator {
             Err(error) if self.dedup.is_forwarded(put_id) || self.put_queues.is_combined(put_id) => {
                 self.complete(local.cx, put_id, Err(error));
             }
+            // A holder may have released its key already, and its put must not follow later ones.
+            Err(PutError::Overloaded) if put.order.ticket().is_some() => {
+                self.complete(local.cx, put_id, Err(PutError::Overloaded));
+            }
             Err(error) => {
                 if let Some(running) = self.put_queues.end(put_id) {
                     self.advance_queue(local.cx, running.key, 0);
@@ -1077,6 +1083,11 @@ impl Coordinator {
     }
 }
 
+/// Returns `true` if the disk cannot take another put now.
+fn is_disk_behind(local: &ShardContext<'_>) -> bool {
+    local.cx.is_disk_lagging() || local.store.is_full(local.cx, Priority::Foreground)
+}
+
 fn put_requirements(
     put: &peer::Put,
     properties: &BucketProperties,
@@ -1088,7 +1099,9 @@ fn put_requirements(
     let pw = map.write_primaries(partition, put.options.pw.resolve(replicas, properties.pw)?);
     let synced = put.options.dw.resolve(replicas, Quorum::Count(0))?;
     let min = u8::from(properties.durability == BucketDurability::OneOfN);
-    Ok(PutRequirements { pw, dw: synced.max(min) })
+    // A reader that cannot reach the coordinator uses the other owners.
+    let prefers_owners = put.key.is_crdt() && properties.ordering == CommandOrdering::Serial;
+    Ok(PutRequirements { pw, dw: synced.max(min), prefers_owners })
 }
 
 /// Returns which replicas sync a put that this node coordinates, and that needs `dw` synced replicas.
@@ -1119,7 +1132,7 @@ fn is_provisional(local: &ShardContext<'_>, partition: PartitionId, put: &peer::
     }
     let map = &local.cluster.map;
     let Some(properties) = local.cluster.properties(&put.key) else { return false };
-    let Ok(PutRequirements { pw, dw }) = put_requirements(put, &properties, map, partition) else {
+    let Ok(PutRequirements { pw, dw, .. }) = put_requirements(put, &properties, map, partition) else {
         return false;
     };
     let sets = map.write_sets(partition, QuorumSpec::new(put.options.w, properties.w));

@@ -10,7 +10,7 @@
 
 use gramme_api::{CommandOrdering, HashedKey, PutResult, Response, Validity};
 use gramme_base::{ClusterVersion, planted};
-use gramme_object::{Mutation, WriteOp};
+use gramme_object::{Key, Mutation, WriteOp};
 use gramme_quorum::{GetError, GetOptions, PutError, PutOptions};
 use gramme_ring::NodeId;
 use gramme_shard::ShardContext;
@@ -129,12 +129,25 @@ impl Coordinator {
         let key = get.hashed_key.key.clone();
         // The get needs the rest of its time.
         let timeout_ms = (get.deadline.since(cx.now.monotonic) * 3 / 4_000) as u32;
+        get.order = ReadOrder::AfterBarrier(cx.now.monotonic);
+        self.start_barrier(local, KeyReader::Barrier(request_id, Box::new(get)), key, order, timeout_ms);
+    }
+
+    /// Sends a barrier to the coordinator of `key`. `reader` receives the outcome only after this call has returned.
+    pub(crate) fn start_barrier(
+        &mut self,
+        local: &mut ShardContext<'_>,
+        reader: KeyReader,
+        key: Key,
+        order: PutOrder,
+        timeout_ms: u32,
+    ) {
+        let cx = &mut *local.cx;
         let options = PutOptions { timeout_ms, ..PutOptions::default() };
         let mutation = Mutation::new(WriteOp::Commands(Vec::new()));
         let put = Put { order, ..Put::new(key.clone(), mutation, options, GetOptions::default()) };
         let put_id = PutId { origin: cx.local_id().0, boot: cx.boot, request: cx.next_id() };
-        get.order = ReadOrder::AfterBarrier(cx.now.monotonic);
-        let own_id = self.key_reads.capture(cx, KeyReader::Barrier(request_id, Box::new(get)));
+        let own_id = self.key_reads.capture(cx, reader);
         if self.register_put(cx, put_id, &put, PutRequester::Client(own_id, key.clone())) {
             self.route_put(local, put_id, local.cluster.map.hash_key(key), put);
         }
@@ -154,10 +167,8 @@ impl Coordinator {
                 local.cx.stats.gets_failed += 1;
                 return local.cx.reply(request_id, Response::Get(Err(GetError::Overloaded)));
             }
-            Err(_) => {
-                local.cx.stats.requests_unordered += 1;
-                get.order = ReadOrder::Unordered;
-            }
+            // The coordinator may only be slow, so a read of several keys must still try to lock them.
+            Err(_) => local.cx.stats.requests_unordered += 1,
         }
         // The partition may have been split.
         get.hashed_key.partition = local.cluster.map.layout().partition_of(get.hashed_key.hash);

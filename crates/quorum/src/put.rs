@@ -36,7 +36,7 @@ pub struct Ack {
     pub known_epochs: Vec<(NodeId, ActorEpoch)>,
 }
 
-/// The numbers of primary (`pw`) and durable (`dw`) acknowledgments that a put needs in addition to W.
+/// The acknowledgments that a put needs in addition to W.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PutRequirements {
     /// The number of write acknowledgments that must come from owners, for each replica set. The sets may
@@ -44,6 +44,8 @@ pub struct PutRequirements {
     pub pw: [u8; 2],
     /// The number of replicas in each replica set that must acknowledge the write as synced to disk.
     pub dw: u8,
+    /// Whether a fallback counts only if the owners without one cannot form the quorum. Any quorum of owners then has the write.
+    pub prefers_owners: bool,
 }
 
 /// A summary of the acknowledgments that a put had received when it responded to the client.
@@ -275,7 +277,24 @@ impl PutFsm {
         is_reached
             && meets_zones
             && has_owners
+            && !self.awaits_owners()
             && self.tracker.meets_quorum([self.requirements.dw; 2], |participant| self.is_synced(participant))
+    }
+
+    /// Returns `true` if the put [prefers owners](PutRequirements::prefers_owners), and they may still form the quorum.
+    fn awaits_owners(&self) -> bool {
+        let has_stored = |owner: &Participant<Ack>| owner.is_owner && self.is_eligible(owner);
+        let has_fallback = |owner: &Participant<Ack>| {
+            let fallbacks = self.tracker.participants.iter().filter(|other| !other.is_owner);
+            fallbacks
+                .filter_map(|fallback| self.tracker.owner_of(fallback))
+                .any(|other| other.node == owner.node)
+        };
+        let is_awaited =
+            |owner: &Participant<Ack>| owner.is_owner && owner.response.is_none() && !has_fallback(owner);
+        self.requirements.prefers_owners
+            && !self.tracker.is_quorum_reached(has_stored)
+            && self.tracker.is_quorum_reached(|owner| has_stored(owner) || is_awaited(owner))
     }
 
     fn cannot_succeed(&self) -> bool {

@@ -32,7 +32,12 @@ impl ShardContext<'_> {
         owners: u8,
         age_us: u64,
     ) -> Result<GetResult, GetError> {
-        let time = self.cluster.clock.time(self.cx.now).earlier_by(age_us / 1_000);
+        let now_us = self.cx.now.wall_clock_us;
+        let time = self
+            .cluster
+            .clock
+            .time(self.cx.now)
+            .earlier_by(now_us / 1_000 - now_us.saturating_sub(age_us) / 1_000);
         let object =
             object.visible(ConflictResolution::for_key(key, allow_mult), time).ok_or(GetError::ClockSkew)?;
         let context = self.cx.config.signing_keys.sign(key, object.context());

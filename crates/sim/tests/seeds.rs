@@ -139,6 +139,26 @@ fn regression_seeds_violate_no_invariant() {
 
 #[test]
 #[ignore = "slow; run by `cargo xtask test --full`"]
+fn regression_seeds_of_transactions_are_linearizable() {
+    let found = [
+        // A fallback completed the quorum of a write, and a node that could not reach the coordinator read the other owners.
+        700_270,
+        // A write that had released its lock met a full disk queue, and lost its place.
+        700_451,
+        // A node with a stalled disk stopped owning a locked key, and the write ran later at the next owner.
+        701_337,
+        // A read of several keys waited in vain for a handover from a stalled disk, and then skipped its locks.
+        711_368,
+    ];
+    for seed in found {
+        let settings = Settings { is_transactions_only: true, ..Settings::from_seed(seed, 5_000) };
+        let result = run_and_check(settings);
+        assert!(result.violations.is_empty(), "{:?}\nreplay: {}", result.violations, settings.command());
+    }
+}
+
+#[test]
+#[ignore = "slow; run by `cargo xtask test --full`"]
 fn same_seed_gives_same_trace() {
     let trace = |seed| run_and_check(Settings::from_seed(seed, OPERATIONS)).trace;
     assert_eq!(trace(7), trace(7));

@@ -821,7 +821,14 @@ fn second_version_messages() -> Vec<PeerMessage> {
     let lock = LockId { node: NodeId(1), set: 2, attempt: 3 };
     let coordinator = NodeId(4);
     let locked = |mode| LockedKey { hash: 5, key: key(), mode };
-    let request = |action| Lock { lock, coordinator, action, turns: 6, keys: vec![locked(LockMode::Write)] };
+    let request = |action| Lock {
+        lock,
+        coordinator,
+        action,
+        turns: 6,
+        awaits_writes: true,
+        keys: vec![locked(LockMode::Write)],
+    };
     let mut messages = Vec::from(
         [LockAction::Try, LockAction::Wait, LockAction::Release].map(request).map(PeerMessage::Lock),
     );

@@ -7,7 +7,7 @@
 use std::sync::Arc;
 
 use gramme_cluster::MAX_WRITE_DELAY_MS;
-use gramme_object::{CrdtWrite, Key, Object, Sibling, Timestamp};
+use gramme_object::{CrdtWrite, Key, Object, Timestamp};
 use gramme_quorum::PutError;
 use gramme_shard::ShardContext;
 use gramme_wire::peer::{LockTicket, Put, PutOrder};
@@ -29,11 +29,6 @@ pub(crate) struct PrivateCopy {
 
 /// Returns the timestamp with which a copy of `object` begins, at the latest `issued`.
 pub(crate) fn copy_timestamp(ticket: LockTicket, object: &Object, issued: Timestamp) -> Timestamp {
-    // A put that was queued before the lock may have found the key expired.
-    let has_expired = |sibling: &Sibling| sibling.expires_at_ms.is_some_and(|at_ms| at_ms <= issued.millis());
-    if !ticket.is_settled && object.versions().values().any(has_expired) {
-        return issued;
-    }
     ticket.locked_at.max(object.newest_timestamp().next()).min(issued)
 }
 

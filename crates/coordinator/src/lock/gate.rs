@@ -8,8 +8,9 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
+use gramme_api::PutResult;
 use gramme_base::planted;
-use gramme_object::Key;
+use gramme_object::{Key, Timestamp};
 use gramme_quorum::PutError;
 use gramme_ring::{KeyHash, NodeId};
 use gramme_shard::ShardContext;
@@ -24,6 +25,7 @@ use smallvec::SmallVec;
 use super::{LOCK_LOST, MESSAGE_TTL_US, PrivateCopy};
 use crate::Coordinator;
 use crate::dedup::PutId;
+use crate::key_read::KeyReader;
 use crate::memory::MemoryPermit;
 use crate::put::WaitingPut;
 use crate::route::is_coordinator;
@@ -32,6 +34,8 @@ use crate::strict::is_strict_read;
 
 /// The interval at which the grant of a lock is repeated, in microseconds.
 const REMINDER_US: u64 = 250_000;
+/// The longest time for which a grant waits for the earlier puts of its key, in milliseconds.
+const BARRIER_TIMEOUT_MS: u32 = 5_000;
 /// The size in bytes above which a put waits for a lock only while half of the request memory is free. The holder needs the rest.
 const SMALL_PUT_BYTES: usize = 4 << 10;
 
@@ -43,6 +47,8 @@ pub(crate) struct Gates {
     ready: VecDeque<RequestId>,
     /// The keys that have lost their last holder.
     released: VecDeque<Key>,
+    /// The locks that need a barrier before they are granted.
+    unsettled: VecDeque<(Key, LockId)>,
     /// The puts that end a holder's turn.
     last_writes: Table<PutId, LastWrite>,
 }
@@ -70,6 +76,8 @@ struct Holder {
     mode: LockMode,
     /// The turns that have not ended, one per bit.
     turns: u64,
+    /// Whether the grant is withheld until the key's earlier puts have ended.
+    awaits_writes: bool,
     /// The node through which replies reach the holder.
     via: NodeId,
     granted_at: Instant,
@@ -89,6 +97,21 @@ impl Holder {
     /// Returns `true` if the client with `turn` need not wait for the others that share the lock.
     fn is_due(&self, turn: u8) -> bool {
         self.mode == LockMode::Read || u32::from(turn) <= self.turns.trailing_zeros() || planted!(IgnoreTurns)
+    }
+
+    /// Returns the outcome of a lock that has just got its key, or adds it to `unsettled` if the outcome must wait.
+    fn grant(
+        &mut self,
+        key: &Key,
+        is_settled: bool,
+        unsettled: &mut VecDeque<(Key, LockId)>,
+    ) -> Option<LockOutcome> {
+        self.awaits_writes &= !is_settled;
+        if self.awaits_writes {
+            unsettled.push_back((key.clone(), self.lock));
+            return None;
+        }
+        Some(LockOutcome::Granted { is_settled })
     }
 
     /// Sends the holder's node the outcomes of its requests.
@@ -253,7 +276,7 @@ impl Coordinator {
 
     /// Handles the part of a request for locks that concerns this shard, and passes on the rest.
     pub fn on_lock(&mut self, local: &mut ShardContext<'_>, from: NodeId, mut request: Lock) {
-        let Lock { lock, coordinator, action, turns, .. } = request;
+        let Lock { lock, coordinator, action, turns, awaits_writes, .. } = request;
         let id = RequestId(lock.set);
         if coordinator != local.cx.local_id() {
             return local.cx.send(coordinator, id, MESSAGE_TTL_US, PeerMessage::Lock(request));
@@ -277,6 +300,7 @@ impl Coordinator {
                 lock,
                 mode: locked.mode,
                 turns,
+                awaits_writes,
                 via: from,
                 granted_at: now,
                 reminded_at: now,
@@ -298,7 +322,7 @@ impl Coordinator {
         &mut self,
         local: &ShardContext<'_>,
         locked: &LockedKey,
-        holder: Holder,
+        mut holder: Holder,
         action: LockAction,
     ) -> Option<LockOutcome> {
         let LockedKey { hash, key, mode } = locked;
@@ -310,12 +334,13 @@ impl Coordinator {
             || Gate { hash, holders: SmallVec::new(), waiters: VecDeque::new(), parked: Vec::new() };
         let gate = self.gates.gates.entry(key.clone()).or_insert_with(new_gate);
         let is_repeated = |other: &Holder| other.lock == holder.lock;
-        if gate.holders.iter().any(is_repeated) {
-            return Some(LockOutcome::Granted { is_settled: false });
+        if let Some(known) = gate.holders.iter().find(|other| is_repeated(other)) {
+            return (!known.awaits_writes).then_some(LockOutcome::Granted { is_settled: false });
         }
         if gate.allows(*mode) && gate.waiters.is_empty() && gate.parked.is_empty() {
+            let outcome = holder.grant(key, self.put_queues.order(key), &mut self.gates.unsettled);
             gate.holders.push(holder);
-            return Some(LockOutcome::Granted { is_settled: self.put_queues.order(key) });
+            return outcome;
         }
         if action == LockAction::Try {
             return Some(LockOutcome::Taken);
@@ -328,7 +353,7 @@ impl Coordinator {
 
     /// Returns `true` if [`Self::continue_released_keys`] has work to do.
     pub fn has_released_keys(&self) -> bool {
-        !self.gates.ready.is_empty() || !self.gates.released.is_empty()
+        !self.gates.ready.is_empty() || !self.gates.released.is_empty() || !self.gates.unsettled.is_empty()
     }
 
     /// Continues the puts that have waited for a lock, and then grants the next locks.
@@ -345,12 +370,38 @@ impl Coordinator {
         while let Some(key) = self.gates.released.pop_front() {
             self.grant_next(local, &key);
         }
+        while let Some((key, lock)) = self.gates.unsettled.pop_front() {
+            let coordinator = local.cx.local_id();
+            let ticket =
+                LockTicket { lock, coordinator, turn: 0, is_settled: false, locked_at: Timestamp(0) };
+            let order = PutOrder::Locked(ticket, LockedStep::Barrier);
+            self.start_barrier(local, KeyReader::Grant(key.clone(), lock), key, order, BARRIER_TIMEOUT_MS);
+        }
+    }
+
+    /// Grants a lock whose key has no earlier puts left. If the barrier has failed, its node tries again instead.
+    pub(crate) fn on_grant_barrier(
+        &mut self,
+        cx: &mut StepContext,
+        key: &Key,
+        lock: LockId,
+        outcome: &Result<PutResult, PutError>,
+    ) {
+        let Some(gate) = self.gates.gates.get_mut(key) else { return };
+        let Some(holder) = gate.holders.iter_mut().find(|holder| holder.lock == lock) else { return };
+        if outcome.is_ok() {
+            holder.awaits_writes = false;
+            holder.notify(cx, key, gate.hash, LockOutcome::Granted { is_settled: true });
+        } else {
+            holder.notify(cx, key, gate.hash, LockOutcome::Moved);
+            self.gates.release(key, lock, u64::MAX);
+        }
     }
 
     fn grant_next(&mut self, local: &mut ShardContext<'_>, key: &Key) {
         let Some(gate) = self.gates.gates.get_mut(key) else { return };
         while gate.waiters.front().is_some_and(|waiter| gate.allows(waiter.mode))
-            && let Some(waiter) = gate.waiters.pop_front()
+            && let Some(mut waiter) = gate.waiters.pop_front()
         {
             if !is_coordinator(local, waiter.lock.node, gate.hash, key)
                 || self.silence.has_failed(local, waiter.lock.node)
@@ -358,12 +409,9 @@ impl Coordinator {
                 waiter.notify(local.cx, key, gate.hash, LockOutcome::Moved);
                 continue;
             }
-            waiter.notify(
-                local.cx,
-                key,
-                gate.hash,
-                LockOutcome::Granted { is_settled: self.put_queues.order(key) },
-            );
+            if let Some(outcome) = waiter.grant(key, self.put_queues.order(key), &mut self.gates.unsettled) {
+                waiter.notify(local.cx, key, gate.hash, outcome);
+            }
             let now = local.cx.now.monotonic;
             gate.holders.push(Holder { granted_at: now, reminded_at: now, ..waiter });
         }
@@ -391,7 +439,7 @@ impl Coordinator {
                     continue;
                 }
                 awaited.add(local, node, holder.granted_at);
-                if now.since(holder.reminded_at) >= REMINDER_US {
+                if now.since(holder.reminded_at) >= REMINDER_US && !holder.awaits_writes {
                     holder.reminded_at = now;
                     let locked = LockedKey { hash: gate.hash.0, key: key.clone(), mode: holder.mode };
                     let outcomes = reminders.entry((holder.lock, holder.via)).or_default();

@@ -164,7 +164,9 @@ impl Entry<LockSet> {
         }
         for (target, keys) in by_target {
             let lock = self.lock_id(local.cx, target);
-            send(local, Lock { lock, coordinator: target.coordinator, action, turns, keys });
+            // The copies of a program begin at one instant, which must follow all earlier puts of its keys.
+            let awaits_writes = self.name.purpose == LockPurpose::Program;
+            send(local, Lock { lock, coordinator: target.coordinator, action, turns, awaits_writes, keys });
         }
     }
 
@@ -502,7 +504,10 @@ impl Coordinator {
         }
         let is_complete = set.is_some_and(|set| matches!(set.stage, Stage::Acquiring { requested: 0, .. }));
         for (turns, keys) in unneeded {
-            send(local, Lock { lock, coordinator, action: LockAction::Release, turns, keys });
+            send(
+                local,
+                Lock { lock, coordinator, action: LockAction::Release, turns, awaits_writes: false, keys },
+            );
         }
         if let Some(hash) = moved {
             self.on_obstacle(local, id, hash, Obstacle::Handover(coordinator));

@@ -17,11 +17,12 @@
 use gramme_api::HashedKey;
 use gramme_base::debug_panic;
 use gramme_object::{Key, Mutation, WriteOp};
-use gramme_quorum::{GetOptions, PutError, PutOptions};
+use gramme_quorum::{GetOptions, Interruption, PutError, PutOptions};
 use gramme_shard::ShardContext;
 use gramme_step::{Instant, RequestId, StepContext};
 use gramme_wire::peer::{Put, PutOutput};
 
+use super::is_disk_behind;
 use super::queue::{Running, WaitingPut};
 use crate::Coordinator;
 use crate::dedup::PutId;
@@ -42,6 +43,8 @@ const LARGE_WRITE_BYTES: usize = 64 << 10;
 /// The delay after a large write, as a multiple of its duration.
 const DELAY_FACTOR: u64 = 3;
 const MAX_DELAY_US: u64 = 250_000;
+/// The interval at which an ordered queue checks whether the disk has caught up, in microseconds.
+const DISK_RETRY_US: u64 = 2_000;
 
 /// Counts the puts of a batch against its limits.
 #[derive(Default)]
@@ -107,6 +110,10 @@ impl Coordinator {
     pub fn on_put_batch_timer(&mut self, local: &mut ShardContext<'_>, id: RequestId) {
         let Some(key) = self.put_queues.end_delay(id) else { return debug_panic!("no key is delayed") };
         self.hand_over_waiting_puts(local, &key);
+        // A put that is rejected loses its place.
+        if self.put_queues.is_ordered(&key) && is_disk_behind(local) {
+            return self.advance_queue(local.cx, key, DISK_RETRY_US);
+        }
         let puts = self.put_queues.take_batch(local.cx, &key);
         let Some(first) = puts.first() else { return self.advance_queue(local.cx, key, 0) };
         let put_id = first.put_id;
@@ -226,6 +233,7 @@ const fn may_concern_one_put(error: &PutError) -> bool {
             | PutError::UnverifiedValue
             | PutError::Disk
             | PutError::NoCoordinator(_)
+            | PutError::Interrupted(Interruption::Lock)
     )
 }
 

@@ -136,13 +136,32 @@ fn fallback_counts_toward_w_but_not_pw() {
     assert_eq!(put.position_of(F), Some(position(0, 2)));
     let PutAction::Done(receipt) = put.on_ack(ack(F)) else { panic!("expected success") };
     assert_eq!((receipt.acks, receipt.primaries, receipt.fallbacks), (2, 1, 1));
-    let mut primary = PutFsm::new(&quorum_sets(2), PutRequirements { pw: [2; 2], dw: 0 });
+    let mut primary =
+        PutFsm::new(&quorum_sets(2), PutRequirements { pw: [2; 2], dw: 0, prefers_owners: false });
     primary.allow_fallbacks(1);
     primary.on_ack(ack(A));
     primary.on_failure(C, ReplicaError::Down);
     assert!(primary.assign_fallback(position(0, 2), F));
     assert_eq!(primary.on_ack(ack(F)), PutAction::Wait, "pw requires two owners");
     assert!(is_done(primary.on_ack(ack(B))));
+}
+
+#[test]
+fn put_that_prefers_owners_counts_fallback_only_without_them() {
+    let start = || {
+        let mut put = PutFsm::new(
+            &quorum_sets(2),
+            PutRequirements { prefers_owners: true, ..PutRequirements::default() },
+        );
+        put.allow_fallbacks(1);
+        assert!(put.assign_fallback(position(0, 2), F));
+        put.on_ack(ack(A));
+        assert_eq!(put.on_ack(ack(F)), PutAction::Wait);
+        put
+    };
+    assert!(is_done(start().on_ack(ack(B))));
+    assert!(is_done(start().on_failure(B, ReplicaError::Down)), "the owner with a fallback is not awaited");
+    assert!(is_done(start().on_deadline()));
 }
 
 #[test]
@@ -167,7 +186,7 @@ fn fallback_fills_one_position_and_cannot_be_owner() {
 /// write.
 #[test]
 fn receipt_counts_owner_and_fallback_once() {
-    let mut put = PutFsm::new(&quorum_sets(1), PutRequirements { pw: [0; 2], dw: 2 });
+    let mut put = PutFsm::new(&quorum_sets(1), PutRequirements { pw: [0; 2], dw: 2, prefers_owners: false });
     put.allow_fallbacks(1);
     assert!(put.assign_fallback(position(0, 0), F));
     assert_eq!(put.on_ack(ack(F)), PutAction::Wait);
@@ -368,7 +387,7 @@ fn fallback_fills_owner_positions_in_both_sets() {
     assert_eq!(put.on_ack(ack(f)), PutAction::Wait);
     assert_eq!(put.on_ack(ack(A)), PutAction::Wait, "the second set has only one of two acks");
     assert!(is_done(put.on_ack(ack(d))));
-    let mut primary = PutFsm::new(&sets, PutRequirements { pw: [2; 2], dw: 0 });
+    let mut primary = PutFsm::new(&sets, PutRequirements { pw: [2; 2], dw: 0, prefers_owners: false });
     assert_eq!(primary.on_ack(ack(A)), PutAction::Wait);
     assert_eq!(primary.on_ack(ack(B)), PutAction::Wait, "both owners are in the first set");
     assert_eq!(primary.on_ack(ack(d)), PutAction::Wait);
@@ -425,7 +444,7 @@ fn older_known_actor_epoch_does_not_exclude_ack() {
 
 #[test]
 fn put_waits_for_dw_synced_acks() {
-    let mut put = PutFsm::new(&quorum_sets(2), PutRequirements { pw: [0; 2], dw: 1 });
+    let mut put = PutFsm::new(&quorum_sets(2), PutRequirements { pw: [0; 2], dw: 1, prefers_owners: false });
     let buffered = |node| Ack { synced: false, ..ack(node) };
     put.on_ack(buffered(A));
     assert_eq!(put.on_ack(buffered(B)), PutAction::Wait);

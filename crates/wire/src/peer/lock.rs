@@ -79,6 +79,8 @@ messages! {
         pub action: LockAction,
         /// The turns that the action concerns, one per bit.
         pub turns: u64,
+        /// Whether a key is granted only once its earlier puts have ended.
+        pub awaits_writes: bool,
         pub keys: Vec<LockedKey>,
     }
 

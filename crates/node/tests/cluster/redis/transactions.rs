@@ -293,6 +293,34 @@ fn no_key_expires_during_block_that_moves_it() -> anyhow::Result<()> {
 }
 
 #[test]
+fn no_key_expires_during_script_that_waits_for_other_writes() -> anyhow::Result<()> {
+    supervise!();
+    let dev = TestCluster::start(3)?;
+    let mut clients = connect(&dev, 0..3)?;
+    let copy =
+        "if(redis.call('COPY',KEYS[1],KEYS[2],'REPLACE')==1)then_SP_return(redis.call('PERSIST',KEYS[2]))end";
+    let slow_write =
+        "local_SP_t=os.clock();repeat_SP_until(os.clock()-t>0.03);return(redis.call('INCR',KEYS[1]))";
+    for round in 0..20 {
+        clients[0].expect(&format!("SET old{round} 7 PX {}", 150 + 7 * round), "+OK|")?;
+        let has_expired = AtomicBool::new(false);
+        concurrently(clients.iter_mut().enumerate(), |(number, client)| {
+            while !has_expired.load(Ordering::SeqCst) {
+                if number > 0 {
+                    client.query(&format!("EVAL {slow_write} 1 new{round}"))?;
+                    continue;
+                }
+                let reply = client.query(&format!("EVAL {copy} 2 old{round} new{round}"));
+                has_expired.store(!reply.as_ref().is_ok_and(|reply| reply == ":1|"), Ordering::SeqCst);
+                ensure!(reply? != ":0|", "the copy has expired in round {round}");
+            }
+            Ok(())
+        })?;
+    }
+    Ok(())
+}
+
+#[test]
 fn reads_and_sets_do_not_wait_for_frozen_coordinator() -> anyhow::Result<()> {
     supervise!();
     let dev = TestCluster::start(3)?;
