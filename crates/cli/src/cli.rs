@@ -229,7 +229,7 @@ pub(crate) struct DevArgs {
     /// The first node's Redis port; the other nodes use the following ports (default: 6379)
     #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
     pub(crate) redis_port: Option<u16>,
-    /// The storage engine of a new cluster: fjall, sled or memory
+    /// The storage engine of a new cluster: fjall (Gramme's own LSM tree), sled or memory
     #[arg(long, default_value = "fjall")]
     pub(crate) engine: String,
     /// The number of worker threads per node (default: the CPU cores divided among the nodes)

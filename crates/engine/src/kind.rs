@@ -4,8 +4,8 @@ use std::path::Path;
 use std::str::FromStr;
 use std::sync::Arc;
 
-#[cfg(feature = "fjall")]
-use super::fjall::FjallEngine;
+#[cfg(feature = "lsm")]
+use super::lsm::LsmEngine;
 use super::memory::MemoryEngine;
 #[cfg(feature = "sled")]
 use super::sled::SledEngine;
@@ -17,9 +17,9 @@ pub enum EngineKind {
     /// The storage engine that is based on the sled 0.34 embedded database.
     #[cfg(feature = "sled")]
     Sled,
-    /// The default storage engine, an LSM tree with the table files of fjall 3.
-    #[cfg(feature = "fjall")]
-    Fjall,
+    /// The default storage engine, Gramme's own LSM tree.
+    #[cfg(feature = "lsm")]
+    Lsm,
     /// A storage engine that keeps its rows in an in-memory map, without files. The log retains all data.
     /// Intended for tests and small data sets.
     Memory,
@@ -28,21 +28,21 @@ pub enum EngineKind {
 impl EngineKind {
     /// All engine kinds in this build, with the default first. The same test suite runs against each.
     pub const ALL: &[Self] = &[
-        #[cfg(feature = "fjall")]
-        Self::Fjall,
+        #[cfg(feature = "lsm")]
+        Self::Lsm,
         #[cfg(feature = "sled")]
         Self::Sled,
         Self::Memory,
     ];
 
-    /// Returns the engine's name as used in the configuration.
+    /// Returns the value of the setting `engine` that selects this engine.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
             #[cfg(feature = "sled")]
             Self::Sled => "sled",
-            #[cfg(feature = "fjall")]
-            Self::Fjall => "fjall",
+            #[cfg(feature = "lsm")]
+            Self::Lsm => "fjall",
             Self::Memory => "memory",
         }
     }
@@ -54,8 +54,8 @@ impl EngineKind {
             #[cfg(feature = "sled")]
             Self::Sled => 1,
             Self::Memory => 2,
-            #[cfg(feature = "fjall")]
-            Self::Fjall => 4,
+            #[cfg(feature = "lsm")]
+            Self::Lsm => 4,
         }
     }
 
@@ -72,14 +72,14 @@ impl EngineKind {
     /// Returns [`EngineError`] if a file cannot be written.
     pub fn create(self, directory: &Path, sizes: EngineSizes) -> Result<Arc<dyn Engine>, EngineError> {
         match self {
-            #[cfg(feature = "fjall")]
-            Self::Fjall => Ok(Arc::new(FjallEngine::create(directory, sizes)?)),
+            #[cfg(feature = "lsm")]
+            Self::Lsm => Ok(Arc::new(LsmEngine::create(directory, sizes)?)),
             _ => self.open(directory, sizes),
         }
     }
 
     #[cfg_attr(
-        not(any(feature = "fjall", feature = "sled")),
+        not(any(feature = "lsm", feature = "sled")),
         expect(unused_variables, reason = "no engine has files")
     )]
     /// Opens the engine in `directory`.
@@ -91,8 +91,8 @@ impl EngineKind {
         Ok(match self {
             #[cfg(feature = "sled")]
             Self::Sled => Arc::new(SledEngine::open(directory, sizes.cache_bytes)?),
-            #[cfg(feature = "fjall")]
-            Self::Fjall => Arc::new(FjallEngine::open(directory, sizes)?),
+            #[cfg(feature = "lsm")]
+            Self::Lsm => Arc::new(LsmEngine::open(directory, sizes)?),
             Self::Memory => Arc::new(MemoryEngine::default()),
         })
     }

@@ -1,9 +1,9 @@
 #![doc = include_str!("../README.md")]
 #![forbid(unsafe_code)]
 
-#[cfg(feature = "fjall")]
-mod fjall;
 mod kind;
+#[cfg(feature = "lsm")]
+mod lsm;
 mod memory;
 #[cfg(feature = "sled")]
 mod sled;
@@ -15,10 +15,10 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-#[cfg(feature = "fjall")]
-pub use fjall::{LostKeys, TableRepair, suspect_tables, verify_tables};
 pub use gramme_log::raw::Fault;
 pub use kind::EngineKind;
+#[cfg(feature = "lsm")]
+pub use lsm::{LostKeys, TableRepair, suspect_tables, verify_tables};
 
 /// The maximum number of data files that a compaction reads at once, in addition to [`max_engine_files`].
 ///
@@ -270,7 +270,7 @@ pub trait Engine: Send + Sync + fmt::Debug {
 /// Runs an engine operation and converts errors and panics to `EngineError`. Corrupt files can make engines
 /// panic.
 #[cfg_attr(
-    not(any(feature = "fjall", feature = "sled")),
+    not(any(feature = "lsm", feature = "sled")),
     expect(dead_code, reason = "the memory engine cannot fail")
 )]
 fn catch_panic<T, E: fmt::Display>(

@@ -44,7 +44,7 @@ pub struct Options {
     pub buffer_bytes: u64,
     /// The size of the engine's cache in bytes.
     pub cache_bytes: u64,
-    /// The largest size of fjall's tables, which is the free space that reclaiming garbage and repairing a table need.
+    /// The largest size of the LSM engine's tables, which is the free space that reclaiming garbage and repairing a table need.
     pub table_bytes: u64,
     /// The maximum time between checkpoints, if there are changes to write.
     pub checkpoint_interval: Duration,

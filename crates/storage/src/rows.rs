@@ -123,7 +123,7 @@ fn hash_of(key: &[u8]) -> Option<u64> {
 }
 
 /// Returns the key hashes of the data rows, chunks and layers whose engine keys lie between `first` and `last`, inclusive.
-#[cfg(feature = "fjall")]
+#[cfg(feature = "lsm")]
 pub(crate) fn hashes_between(first: &[u8], last: &[u8]) -> Vec<std::ops::RangeInclusive<u64>> {
     let hashes = |prefix: &[u8]| {
         let padded_hash = |key: &[u8], padding: u8| {

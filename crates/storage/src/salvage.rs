@@ -1,7 +1,7 @@
 //! Repairs a corrupt engine, and discards as little of it as the damage allows.
 //!
 //! An engine returns an error every time it reaches a corrupt block. The rows in that block can be neither read nor
-//! deleted, and compactions fail too. fjall's corrupt tables are therefore replaced with copies of their intact blocks.
+//! deleted, and compactions fail too. The LSM engine's corrupt tables are therefore replaced with copies of their intact blocks.
 //! sled has one file, so all of its readable rows are copied to a new engine. If the engine's structure is lost, the new
 //! engine is empty.
 //!
@@ -44,8 +44,8 @@ impl EngineFiles<'_> {
 
     /// Repairs the engine if it is corrupt, opens it, and records any losses in `marker`.
     pub(crate) fn salvage(&mut self, marker: &mut CorruptionMarker) -> Result<Arc<dyn Engine>, OpenError> {
-        #[cfg(feature = "fjall")]
-        if self.kind == EngineKind::Fjall {
+        #[cfg(feature = "lsm")]
+        if self.kind == EngineKind::Lsm {
             return self.repair_tables(marker);
         }
         let Some(old) = unless_corrupt(self.open_unchecked())? else { return self.replace(None, marker) };
@@ -60,7 +60,7 @@ impl EngineFiles<'_> {
         self.replace(Some(old), marker)
     }
 
-    #[cfg(feature = "fjall")]
+    #[cfg(feature = "lsm")]
     fn repair_tables(&mut self, marker: &mut CorruptionMarker) -> Result<Arc<dyn Engine>, OpenError> {
         let Some(mut repair) =
             unless_corrupt(gramme_engine::TableRepair::find(&self.path(), &marker.suspect_tables))?

@@ -199,7 +199,7 @@ impl Store {
         Directory::lock(path).map(drop)
     }
 
-    /// Reads all rows in the engine of the store in `path`, which may be open. With fjall, also verifies their checksums.
+    /// Reads all rows in the engine of the store in `path`, which may be open. With the LSM engine, also verifies their checksums.
     ///
     /// Calls `on_read` with the size of each read in bytes, so that the caller can throttle or stop the check.
     ///
@@ -213,8 +213,8 @@ impl Store {
     ) -> Result<(), OpenError> {
         let kind = Identity::read(&identity_path(path), supported)?.engine;
         match kind {
-            #[cfg(feature = "fjall")]
-            gramme_engine::EngineKind::Fjall => {
+            #[cfg(feature = "lsm")]
+            gramme_engine::EngineKind::Lsm => {
                 let number = Manifest::read(&crate::directory::manifest_path(path))?.engine;
                 Ok(gramme_engine::verify_tables(&crate::directory::engine_path(path, number), on_read)?)
             }
@@ -226,13 +226,13 @@ impl Store {
     }
 
     /// Reads all tables of the store in `path`, which may be open, and records the corrupt ones. The next repair then
-    /// need not read the others. Does nothing unless the engine is fjall. Calls `on_read` like [`Self::check_files`].
+    /// need not read the others. Does nothing for the other engines. Calls `on_read` like [`Self::check_files`].
     ///
     /// # Errors
     ///
     /// Returns [`OpenError`] if a file cannot be read or written, or as soon as `on_read` fails. Nothing is then recorded,
     /// and the next repair reads all tables.
-    #[cfg_attr(not(feature = "fjall"), expect(unused_variables, reason = "only fjall has tables"))]
+    #[cfg_attr(not(feature = "lsm"), expect(unused_variables, reason = "only the LSM engine has tables"))]
     pub fn locate_corruption(
         path: &Path,
         supported: ClusterVersion,
@@ -240,8 +240,8 @@ impl Store {
     ) -> Result<(), OpenError> {
         let kind = Identity::read(&identity_path(path), supported)?.engine;
         match kind {
-            #[cfg(feature = "fjall")]
-            gramme_engine::EngineKind::Fjall => {
+            #[cfg(feature = "lsm")]
+            gramme_engine::EngineKind::Lsm => {
                 let number = Manifest::read(&crate::directory::manifest_path(path))?.engine;
                 let ids =
                     gramme_engine::suspect_tables(&crate::directory::engine_path(path, number), on_read)?;

@@ -82,7 +82,7 @@ fn false_corruption_report_loses_no_data() {
 /// The corruption marker is kept if a full disk prevents the checkpoint that records the losses.
 #[test]
 fn corruption_is_reported_until_recorded() {
-    let mut fixture = TestStore::new(EngineKind::Fjall);
+    let mut fixture = TestStore::new(EngineKind::Lsm);
     fixture.put("key", 10, true);
     fixture.close();
     fs::remove_dir_all(fixture.path().join("engine")).expect("the engine's files");
@@ -178,7 +178,7 @@ fn corrupt_log_loses_only_the_damaged_batch() {
 /// it.
 #[test]
 fn corrupt_block_seen_only_by_merge_is_found_on_restart() {
-    let mut fixture = TestStore::new(EngineKind::Fjall);
+    let mut fixture = TestStore::new(EngineKind::Lsm);
     for round in 0..3 {
         for key in 0..20 {
             fixture.put(&format!("large-{round}-{key}"), 100_000 + round, true);
@@ -225,7 +225,7 @@ fn damage_to_checkpointed_part_of_log_loses_nothing() {
     for later_writes in [0, 3] {
         // The segment's magic number and store ID, and the first frame's length and contents.
         for at in [0, 20, 48, 120] {
-            let mut fixture = TestStore::new(EngineKind::Fjall);
+            let mut fixture = TestStore::new(EngineKind::Lsm);
             fixture.put("old", 100, true);
             fixture.commit(vec![BatchOp::Meta { name: "user".into(), value: "app".into() }], true);
             fixture.close_and_open();
@@ -247,7 +247,7 @@ fn damage_to_checkpointed_part_of_log_loses_nothing() {
 
 #[test]
 fn records_that_tolerate_loss_survive_a_corrupt_log() {
-    let mut fixture = TestStore::new(EngineKind::Fjall);
+    let mut fixture = TestStore::new(EngineKind::Lsm);
     fixture.options.tolerates_loss = |name| name.starts_with(b"user");
     for name in ["user/old", "vote", "checkpoint", "user/damaged", "user/new", "boot"] {
         fixture.commit(vec![BatchOp::Meta { name: name.into(), value: "value".into() }], true);
@@ -269,7 +269,7 @@ fn records_that_tolerate_loss_survive_a_corrupt_log() {
 #[test]
 fn damage_to_the_end_of_a_table_loses_nothing() {
     for distance in [10, 20, 37, 60, 120, 600, 1_200, 1_500] {
-        let mut fixture = TestStore::new(EngineKind::Fjall);
+        let mut fixture = TestStore::new(EngineKind::Lsm);
         for key in 0..500 {
             fixture.put(&format!("key-{key}"), 100, false);
         }
@@ -285,7 +285,7 @@ fn damage_to_the_end_of_a_table_loses_nothing() {
 
 #[test]
 fn repair_replaces_only_the_corrupt_table_and_keeps_the_original() {
-    let mut fixture = TestStore::new(EngineKind::Fjall);
+    let mut fixture = TestStore::new(EngineKind::Lsm);
     for key in 0..1_000 {
         fixture.put(&format!("old-{key}"), 400, false);
     }
@@ -318,7 +318,7 @@ fn repair_replaces_only_the_corrupt_table_and_keeps_the_original() {
 /// Returns a closed store that is marked as corrupt, its table of 1,000 small values, and its newer table of 100 values of
 /// `size` bytes, half of which replace older ones.
 fn store_with_two_tables(size: usize) -> (TestStore, PathBuf, PathBuf) {
-    let mut fixture = TestStore::new(EngineKind::Fjall);
+    let mut fixture = TestStore::new(EngineKind::Lsm);
     for key in 0..1_000 {
         fixture.put(&format!("key-{key}"), 400, false);
     }
@@ -389,7 +389,7 @@ fn stopped_search_records_no_suspects() {
 
 #[test]
 fn check_reports_its_reads_in_short_steps_and_can_be_stopped() {
-    for engine in [EngineKind::Fjall, EngineKind::Sled] {
+    for engine in [EngineKind::Lsm, EngineKind::Sled] {
         let mut fixture = TestStore::new(engine);
         for key in 0..6 {
             fixture.put(&format!("key-{key}"), 500_000, true);
@@ -447,7 +447,7 @@ fn mismatch_after_partial_verification_causes_another_repair() {
 /// Apart from the rows and the log, everything that a store needs exists twice or can be recreated.
 #[test]
 fn damage_to_a_file_without_rows_loses_nothing() {
-    let mut fixture = TestStore::new(EngineKind::Fjall);
+    let mut fixture = TestStore::new(EngineKind::Lsm);
     fixture.put("key", 100, true);
     fixture.close();
     let original = fixture.path().with_file_name("original");
@@ -479,7 +479,7 @@ fn damage_to_a_file_without_rows_loses_nothing() {
 
 #[test]
 fn corrupt_file_is_repaired_even_after_recent_verification() {
-    let mut fixture = TestStore::new(EngineKind::Fjall);
+    let mut fixture = TestStore::new(EngineKind::Lsm);
     fixture.store().report_corruption("a scrub found a mismatch");
     fixture.reopen();
     fixture.store().report_corruption("the same mismatch");
@@ -490,7 +490,7 @@ fn corrupt_file_is_repaired_even_after_recent_verification() {
 
 #[test]
 fn repeated_repair_keeps_each_file_once() {
-    let mut fixture = TestStore::new(EngineKind::Fjall);
+    let mut fixture = TestStore::new(EngineKind::Lsm);
     for key in 0..3 {
         fixture.put(&format!("key-{key}"), 100, true);
     }
@@ -508,7 +508,7 @@ fn repeated_repair_keeps_each_file_once() {
 
 #[test]
 fn copy_of_table_list_is_used_after_failed_change() {
-    let mut fixture = TestStore::new(EngineKind::Fjall);
+    let mut fixture = TestStore::new(EngineKind::Lsm);
     fixture.put("key", 100, true);
     fixture.close();
     let tree = fixture.path().join("engine");
@@ -521,7 +521,7 @@ fn copy_of_table_list_is_used_after_failed_change() {
 /// No compaction can include the corrupt table, and every checkpoint writes a table of more than `table_bytes`.
 #[test]
 fn corrupt_pending_table_does_not_limit_amount_of_new_data() {
-    let mut fixture = TestStore::new(EngineKind::Fjall);
+    let mut fixture = TestStore::new(EngineKind::Lsm);
     fixture.options.table_bytes = 4 << 10;
     fixture.reopen();
     for key in ["first", "second"] {
@@ -547,7 +547,7 @@ fn corrupt_pending_table_does_not_limit_amount_of_new_data() {
 /// No compaction can include the table until it is repaired, but that does not limit the number of checkpoints.
 #[test]
 fn store_with_a_corrupt_table_keeps_checkpointing() {
-    let mut fixture = TestStore::new(EngineKind::Fjall);
+    let mut fixture = TestStore::new(EngineKind::Lsm);
     fixture.put("large", 500_000, true);
     fixture.store().checkpoint();
     let check_files = |fixture: &TestStore| {

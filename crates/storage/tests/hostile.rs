@@ -211,10 +211,10 @@ fn corruption_of_any_memory_engine_file_is_detected() {
     check_corruption_detection(EngineKind::Memory);
 }
 
-/// A missing fjall file never causes unreplicated rows to be deleted.
+/// A missing file of the LSM engine never causes unreplicated rows to be deleted.
 #[test]
 fn missing_file_never_deletes_unreplicated_rows() {
-    let mut fixture = populated_store(EngineKind::Fjall);
+    let mut fixture = populated_store(EngineKind::Lsm);
     let original = fixture.path();
     fixture.close();
     let parent = tempfile::tempdir().expect("a temporary directory");
@@ -239,7 +239,7 @@ fn missing_file_never_deletes_unreplicated_rows() {
 
 #[test]
 fn corruption_in_running_store_is_repaired_on_reopen() {
-    let mut fixture = TestStore::new(EngineKind::Fjall);
+    let mut fixture = TestStore::new(EngineKind::Lsm);
     for key in 0..2_000 {
         fixture.put(&format!("key-{key}"), 400, false);
     }
@@ -307,6 +307,6 @@ fn copied_directory_opens_alongside_original() {
 
 #[test]
 #[ignore = "slow; run by `cargo xtask test --full`"]
-fn corruption_of_any_fjall_file_is_detected() {
-    check_corruption_detection(EngineKind::Fjall);
+fn corruption_of_any_lsm_file_is_detected() {
+    check_corruption_detection(EngineKind::Lsm);
 }

@@ -99,7 +99,7 @@ fn repeated_scan_cost(fixture: &TestStore, build: u64, is_reversed: bool) -> Dur
 #[test]
 fn deleted_rows_are_paid_for_once() {
     for (is_in_engine, is_reversed) in [(false, false), (false, true), (true, false), (true, true)] {
-        let fixture = TestStore::new(EngineKind::Fjall);
+        let fixture = TestStore::new(EngineKind::Lsm);
         let names = || (0..20_000).map(|number| row(1, number));
         fixture.commit(names().chain([row(2, 7)]).map(put).collect(), true);
         fixture.store().checkpoint();
@@ -114,7 +114,7 @@ fn deleted_rows_are_paid_for_once() {
 
 #[test]
 fn page_ends_at_deadline() {
-    let fixture = TestStore::new(EngineKind::Fjall);
+    let fixture = TestStore::new(EngineKind::Lsm);
     fixture.commit((0..100).map(|number| delete(row(1, number))).chain([put(row(1, 100))]).collect(), true);
     let range = IndexRange { from: row(1, 0), to: row(2, 0), is_reversed: false };
     let page = fixture.store().scan_index(&range, 5, Some(Instant::now())).expect("a page");
@@ -125,7 +125,7 @@ fn page_ends_at_deadline() {
 #[test]
 fn deadline_interrupts_engine_and_next_scan_continues() {
     for is_reversed in [false, true] {
-        let fixture = TestStore::new(EngineKind::Fjall);
+        let fixture = TestStore::new(EngineKind::Lsm);
         let names = || (0..1_001).map(|number| row(1, number));
         // Other rows keep the share of garbage too low for a compaction.
         fixture.commit(names().chain((0..9_000).map(|number| row(2, number))).map(put).collect(), true);
@@ -144,7 +144,7 @@ fn deadline_interrupts_engine_and_next_scan_continues() {
 /// Index rows follow the hints in both the buffer and the engine.
 #[test]
 fn scan_of_last_hints_excludes_index_rows() {
-    let fixture = TestStore::new(EngineKind::Fjall);
+    let fixture = TestStore::new(EngineKind::Lsm);
     fixture.commit(vec![put(row(0, 0))], true);
     for _ in 0..2 {
         let range = Range::new(Namespace::Hint(u64::MAX), 0, u64::MAX);

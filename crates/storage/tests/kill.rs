@@ -166,7 +166,7 @@ fn sled_keeps_acknowledged_writes_after_kill_at_any_stage() {
 }
 
 #[test]
-fn fjall_keeps_acknowledged_writes_after_kill_at_any_stage() {
+fn lsm_keeps_acknowledged_writes_after_kill_at_any_stage() {
     kill_everywhere("fjall");
 }
 

@@ -163,7 +163,7 @@ fn repair_removes_layers_of_lost_head() {
 
 #[test]
 fn corrupt_block_of_layer_is_traced_to_its_key() {
-    let mut fixture = TestStore::new(EngineKind::Fjall);
+    let mut fixture = TestStore::new(EngineKind::Lsm);
     fixture.put_layered("hash", 100_000);
     fixture.store().report_corruption("a scrub would find the damage");
     fixture.close();
@@ -173,7 +173,7 @@ fn corrupt_block_of_layer_is_traced_to_its_key() {
 
 #[test]
 fn head_is_dropped_if_log_loses_its_layer() {
-    let mut fixture = TestStore::new(EngineKind::Fjall);
+    let mut fixture = TestStore::new(EngineKind::Lsm);
     for _ in 0..3 {
         fixture.put_layered("hash", 1_000);
     }

@@ -35,7 +35,7 @@ fn assert_refused(fixture: &TestStore) {
 
 /// Returns a store that has crashed after two writes, which are only in its log.
 fn crashed_store() -> TestStore {
-    let mut fixture = TestStore::with_id(EngineKind::Fjall, STORE_ID);
+    let mut fixture = TestStore::with_id(EngineKind::Lsm, STORE_ID);
     fixture.put("first", 100, true);
     fixture.put("second", 100, true);
     fixture.crash();
@@ -138,7 +138,7 @@ fn newer_batch_is_refused_even_after_corruption() {
 
 #[test]
 fn store_remembers_its_highest_version() {
-    let mut fixture = TestStore::new(EngineKind::Fjall);
+    let mut fixture = TestStore::new(EngineKind::Lsm);
     let reopen = |fixture: &mut TestStore, version| {
         fixture.options.supported_version = version;
         fixture.reopen();

@@ -150,7 +150,7 @@ fn partition_split_does_not_rewrite_objects() {
 
 #[test]
 fn checkpoint_shrinks_log() {
-    let mut fixture = TestStore::new(EngineKind::Fjall);
+    let mut fixture = TestStore::new(EngineKind::Lsm);
     for key in 0..40 {
         fixture.put(&format!("key-{key}"), 20_000, false);
     }
@@ -186,7 +186,7 @@ fn only_log_growth_triggers_checkpoint() {
 
 #[test]
 fn disk_use_falls_by_itself_after_most_keys_are_deleted() {
-    let mut fixture = TestStore::new(EngineKind::Fjall);
+    let mut fixture = TestStore::new(EngineKind::Lsm);
     for key in 0..100 {
         fixture.patch(&format!("key-{key}"), 3_000 + 60_000 * (key % 2));
     }
@@ -206,7 +206,7 @@ fn disk_use_falls_by_itself_after_most_keys_are_deleted() {
 /// Files and directories whose names only resemble an engine directory are not deleted.
 #[test]
 fn only_obsolete_engine_directories_are_removed() {
-    let mut fixture = TestStore::new(EngineKind::Fjall);
+    let mut fixture = TestStore::new(EngineKind::Lsm);
     fixture.put("key", 10, true);
     let ours = ["engine.bak", "engine-old"];
     let left = ["engine-7", "engine-1"];
@@ -271,7 +271,7 @@ fn open_reports_missing_files() {
 
 #[test]
 fn store_must_be_on_one_file_system() {
-    let mut fixture = TestStore::new(EngineKind::Fjall);
+    let mut fixture = TestStore::new(EngineKind::Lsm);
     fixture.put("key", 10, true);
     fixture.close();
     for part in ["log", "engine"].map(|part| fixture.path().join(part)) {
@@ -348,7 +348,7 @@ fn full_disk_stops_checkpoints_but_not_reads_or_accepted_writes() {
 /// Reclaiming space never exposes an overwritten or deleted row, and leaves no garbage behind.
 #[test]
 fn space_is_reclaimed_while_the_store_is_in_use() {
-    let mut fixture = TestStore::new(EngineKind::Fjall);
+    let mut fixture = TestStore::new(EngineKind::Lsm);
     fixture.options = common::short_of_space(fixture.options, &fixture.path());
     let mut rng = ChaCha8Rng::seed_from_u64(2);
     for round in 0..30 {
@@ -434,12 +434,12 @@ fn full_buffer_drains_without_deadlock() {
 /// A value that contains another store's log is never parsed as log frames, even after a torn frame.
 #[test]
 fn value_is_never_mistaken_for_log_frame() {
-    let mut fixture = TestStore::new(EngineKind::Fjall);
+    let mut fixture = TestStore::new(EngineKind::Lsm);
     fixture.put("key", 100, true);
     fixture.crash();
     let log = fixture.newest_segment();
     let original = fs::read(&log).expect("the log");
-    let other = TestStore::with_id(EngineKind::Fjall, [9; 16]);
+    let other = TestStore::with_id(EngineKind::Lsm, [9; 16]);
     let foreign = fs::read(other.newest_segment()).expect("another log");
     let frames = &original[..frames_end(&original)];
     let torn = [frames, b"GRFM\xff\xff\0\0torn", &foreign, &b"GRFM\x10\0\0\0".repeat(5_000)].concat();
@@ -664,7 +664,7 @@ fn hints_are_stored_separately_from_data() {
 /// The Bloom filter avoids engine lookups for keys that were never written, including after a restart.
 #[test]
 fn bloom_filter_avoids_engine_lookup_for_absent_keys() {
-    let mut fixture = TestStore::new(EngineKind::Fjall);
+    let mut fixture = TestStore::new(EngineKind::Lsm);
     for key in 0..500 {
         fixture.put(&format!("key-{key}"), 20, false);
     }

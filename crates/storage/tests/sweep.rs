@@ -102,7 +102,7 @@ impl Workload {
                 .expect("no fault");
             run.store.report_corruption("the workload starts with a repair");
             drop(run);
-            if options.engine == Some(EngineKind::Fjall) {
+            if options.engine == Some(EngineKind::Lsm) {
                 // The trailer holds no rows.
                 flip(&tables(path)[0], |table| table.len() - 20);
             }
@@ -194,26 +194,26 @@ fn run_lifecycle(path: &Path) {
     let workload = Workload::Lifecycle;
     let options = workload.options(path);
     let mut writes = workload.initial_writes();
-    let is_fjall = options.engine == Some(EngineKind::Fjall);
+    let is_lsm = options.engine == Some(EngineKind::Lsm);
     let compact = |mut run: Run<'_>| {
         for _ in 0..7 {
             run.write(2)?;
             run.checkpoint()?;
         }
-        run.wait(|| !is_fjall || run.store.stats().engine_compactions > 0)?;
+        run.wait(|| !is_lsm || run.store.stats().engine_compactions > 0)?;
         run.write(KEYS)
     };
     let reclaim = |mut run: Run<'_>| {
-        run.wait(|| !is_fjall || run.store.stats().engine_reclaims > 0)?;
+        run.wait(|| !is_lsm || run.store.stats().engine_reclaims > 0)?;
         run.write(1)?;
         run.checkpoint()?;
-        run.wait(|| !is_fjall || run.store.stats().engine_reclaims > 1)?;
+        run.wait(|| !is_lsm || run.store.stats().engine_reclaims > 1)?;
         run.write(1)
     };
     let merge_in_steps = |mut run: Run<'_>| {
         run.write(KEYS)?;
         run.checkpoint()?;
-        run.wait(|| !is_fjall || run.store.stats().engine_compactions > 2)?;
+        run.wait(|| !is_lsm || run.store.stats().engine_compactions > 2)?;
         run.write(1).map(|()| run.store.close())
     };
     Run::start(workload, path, options, &mut writes).and_then(compact);

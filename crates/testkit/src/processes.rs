@@ -90,7 +90,7 @@ pub fn log_tails(logs: impl Iterator<Item = PathBuf>) -> String {
 
 /// Returns the disk space allocated to all files under `directory`, in bytes.
 ///
-/// File lengths would be misleading because fjall's journal is a large sparse file. Files that are deleted
+/// File lengths would be misleading because files can be sparse. Files that are deleted
 /// during the scan are ignored.
 pub fn disk_usage(directory: &Path) -> u64 {
     let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();

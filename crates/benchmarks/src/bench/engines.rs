@@ -14,7 +14,8 @@ use super::common::BenchResult;
 use super::common::{cpu_time_ms, wait_until_idle};
 use super::servers::start_dev;
 
-const ENGINES: [&str; 2] = ["sled", "fjall"];
+/// The name of each engine, and the value of the setting that selects it.
+const ENGINES: [(&str, &str); 2] = [("sled", "sled"), ("lsm", "fjall")];
 /// The maximum number of keys to read. These keys are spread across the whole store.
 const KEYS_TO_READ: u64 = 1_000_000;
 
@@ -32,9 +33,11 @@ pub(super) fn run(gramme: &Path, keys: u64, only: Option<&str>) -> anyhow::Resul
         "start ms",
         "start CPU ms",
     ]);
-    for engine in ENGINES.into_iter().filter(|engine| only.is_none_or(|only| only == *engine)) {
-        eprintln!("{engine}: {keys} keys");
-        table.add_row(measure(gramme, engine, keys)?);
+    for (name, setting) in ENGINES {
+        if only.is_none_or(|only| [name, setting].contains(&only)) {
+            eprintln!("{name}: {keys} keys");
+            table.add_row(std::iter::once(name.to_owned()).chain(measure(gramme, setting, keys)?));
+        }
     }
     println!("{}", table.trim_fmt());
     Ok(())
@@ -70,7 +73,6 @@ fn measure(gramme: &Path, engine: &str, keys: u64) -> anyhow::Result<Vec<String>
     let cold = load(&dev, "get", keys.min(KEYS_TO_READ))?.cpu()?;
     let warm = load(&dev, "get", keys.min(KEYS_TO_READ))?.cpu()?;
     Ok(vec![
-        engine.to_owned(),
         format!("{:.0}", puts.metric("operations_per_second")?),
         slowest.unwrap_or_default().to_string(),
         format!("{:.1}", puts.metric("p999_us")? / 1_000.0),

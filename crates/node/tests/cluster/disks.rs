@@ -16,19 +16,19 @@ use rustix::process::Signal;
 const KEYS: usize = 30;
 
 #[test]
-fn fjall_survives_failing_syncs() -> anyhow::Result<()> {
+fn lsm_survives_failing_syncs() -> anyhow::Result<()> {
     supervise!();
     node_survives_disk_fault("fjall", "sync")
 }
 
 #[test]
-fn fjall_survives_failing_writes() -> anyhow::Result<()> {
+fn lsm_survives_failing_writes() -> anyhow::Result<()> {
     supervise!();
     node_survives_disk_fault("fjall", "write")
 }
 
 #[test]
-fn fjall_survives_a_full_disk() -> anyhow::Result<()> {
+fn lsm_survives_a_full_disk() -> anyhow::Result<()> {
     supervise!();
     node_survives_disk_fault("fjall", "full")
 }

@@ -232,7 +232,7 @@ fn index_survives_outages_and_a_restore() -> anyhow::Result<()> {
 }
 
 #[test]
-fn corrupt_index_is_built_again_with_fjall() -> anyhow::Result<()> {
+fn corrupt_index_is_built_again_with_lsm() -> anyhow::Result<()> {
     supervise!();
     corrupt_index_is_built_again("fjall")
 }

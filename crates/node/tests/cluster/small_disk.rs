@@ -40,7 +40,7 @@ fn file_system_without_size_accepts_writes() -> anyhow::Result<()> {
 }
 
 #[test]
-fn fjall_frees_its_log_and_then_rejects_only_new_data() -> anyhow::Result<()> {
+fn lsm_frees_its_log_and_then_rejects_only_new_data() -> anyhow::Result<()> {
     supervise!();
     let node = Node::start(1, "fjall", 256)?;
     log_is_deleted_to_free_space(&node)?;

@@ -506,7 +506,7 @@ fn open(options: Options, shared: &Arc<Shared>) -> anyhow::Result<gramme_storage
     if opened.store.engine() == gramme_storage::EngineKind::Sled.name() {
         tracing::warn!(
             "the engine sled can lose this node's data after a read error at startup, can hang after a failed write, and \
-             never shrinks its files; use fjall in production"
+             never shrinks its files; use the default engine in production"
         );
     }
     Ok(opened)

@@ -409,7 +409,7 @@ pub fn files_below(directory: &Path) -> Vec<PathBuf> {
     files
 }
 
-/// Returns the tables of a store's original fjall engine, from the smallest to the largest.
+/// Returns the tables of a store's original LSM engine, from the smallest to the largest.
 pub fn tables(store: &Path) -> Vec<PathBuf> {
     let mut tables = files_below(&store.join("engine/tables"));
     tables.sort_by_cached_key(|table| table.metadata().map_or(0, |table| table.len()));

@@ -12,6 +12,7 @@ use lsm_tree::table::Scanner;
 use lsm_tree::{CompressionType, Error, Slice, Table};
 use xxhash_rust::xxh3::Xxh3;
 
+use super::NAME;
 use super::list::{ListedTable, TableList};
 use super::table::{self, TableOpener, TableWriter};
 use super::{catch_panic, corrupt, fault};
@@ -98,7 +99,7 @@ impl TableRepair {
     /// Returns [`EngineError`] if a write fails. Either all tables were replaced, or none.
     pub fn commit(mut self) -> Result<(), EngineError> {
         self.list.replace_tables(&self.copies);
-        self.list.write(&self.engine).map_err(|error| EngineError::io("fjall", "repair a table", &error))
+        self.list.write(&self.engine).map_err(|error| EngineError::io(NAME, "repair a table", &error))
     }
 }
 
@@ -145,7 +146,7 @@ pub fn suspect_tables(
 
 #[expect(clippy::needless_pass_by_value, reason = "this is an argument of `map_err`")]
 fn verification_error(error: io::Error) -> EngineError {
-    EngineError::io("fjall", "verify its tables", &error)
+    EngineError::io(NAME, "verify its tables", &error)
 }
 
 fn corrupt_among(

@@ -30,7 +30,7 @@ fn put(number: u64) -> EngineOp {
 }
 
 struct Fixture {
-    engine: FjallEngine,
+    engine: LsmEngine,
     /// The size of every table that has existed.
     written: BTreeMap<u64, u64>,
     directory: tempfile::TempDir,
@@ -39,12 +39,12 @@ struct Fixture {
 impl Fixture {
     fn new(sizes: EngineSizes) -> Self {
         let directory = tempfile::tempdir().expect("a directory");
-        let engine = FjallEngine::create(directory.path(), sizes).expect("an engine");
+        let engine = LsmEngine::create(directory.path(), sizes).expect("an engine");
         Self { engine, written: BTreeMap::new(), directory }
     }
 
     fn reopen(&mut self) {
-        self.engine = FjallEngine::open(self.directory.path(), self.engine.sizes).expect("an engine");
+        self.engine = LsmEngine::open(self.directory.path(), self.engine.sizes).expect("an engine");
     }
 
     fn apply(&self, ops: impl IntoIterator<Item = EngineOp>) {

@@ -1,4 +1,4 @@
-//! The default storage engine: an LSM tree of the table files of `lsm-tree`, which is the core of fjall.
+//! The default storage engine: an LSM tree of the table files of the crate `lsm-tree`.
 //!
 //! The store already has a log and a memtable, and must keep working on a full or damaged disk. The library's own tree
 //! cannot pace a compaction, limit its space, or replace a single table. This engine therefore uses the library only to
@@ -36,12 +36,15 @@ use self::table::{Pacer, TableOpener, TableWriter, file_bytes, row_bytes, stored
 use self::tree::{Keys, Run, Span, Tree, successor};
 use crate::{Engine, EngineError, EngineOp, EngineSizes, Fault, ScanRange, Supervisor, Usage, Visit};
 
+/// The name of the engine in errors.
+const NAME: &str = "LSM";
+
 /// The size of the rows after which a step of a merge ends although its table is not full, in tables.
 const MAX_STEP_TABLES: u64 = 16;
 /// The number of rows after which a step ends. Building a filter takes eight bytes of memory for each.
 const MAX_STEP_ROWS: usize = 1 << 20;
 
-pub(crate) struct FjallEngine {
+pub(crate) struct LsmEngine {
     directory: PathBuf,
     sizes: EngineSizes,
     opener: TableOpener,
@@ -58,13 +61,13 @@ pub(crate) struct FjallEngine {
     merged_tables: Mutex<Option<Vec<u64>>>,
 }
 
-impl fmt::Debug for FjallEngine {
+impl fmt::Debug for LsmEngine {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("FjallEngine")
+        f.write_str("LsmEngine")
     }
 }
 
-impl FjallEngine {
+impl LsmEngine {
     pub(crate) fn create(directory: &Path, sizes: EngineSizes) -> Result<Self, EngineError> {
         catch_panic("create its files", || {
             create_private_dir(&table::directory(directory))?;
@@ -220,9 +223,9 @@ impl FjallEngine {
     }
 }
 
-impl Engine for FjallEngine {
+impl Engine for LsmEngine {
     fn name(&self) -> &'static str {
-        "fjall"
+        NAME
     }
 
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
@@ -298,7 +301,7 @@ impl Engine for FjallEngine {
     }
 
     fn usage(&self) -> Result<Usage, EngineError> {
-        self.check_list().map_err(|error| EngineError::io("fjall", "recover from an error", &error))?;
+        self.check_list().map_err(|error| EngineError::io(NAME, "recover from an error", &error))?;
         let tree = self.tree();
         let bytes = tree.bytes();
         let table_bytes = tree.tables().map(file_bytes).max().unwrap_or(0);
@@ -399,7 +402,7 @@ fn catch_panic<T>(
     action: &'static str,
     call: impl FnOnce() -> lsm_tree::Result<T>,
 ) -> Result<T, EngineError> {
-    crate::catch_panic("fjall", action, fault, call)
+    crate::catch_panic(NAME, action, fault, call)
 }
 
 fn corrupt(path: &Path, reason: &str) -> io::Error {
