@@ -306,10 +306,15 @@ impl Coordinator {
                 self.coordinate_as_next_owner(local, id);
             }
             Choice::Remote { owner, next_hop } => {
-                if !(self.silence.is_silent(next_hop) && self.bypass_coordinator(local, id, owner))
-                    && let Some(forward) = self.forwards.get_mut(id)
-                {
-                    forward.send(local, owner, next_hop);
+                let is_silent = self.silence.is_silent(next_hop);
+                if is_silent && self.bypass_coordinator(local, id, owner) {
+                    return;
+                }
+                match self.forwards.get_mut(id) {
+                    // The outcome of a put that is sent there would probably be unknown.
+                    Some(forward) if is_silent && forward.relay_to.is_none() => self.wait_for_coordinator(local, id, owner),
+                    Some(forward) => forward.send(local, owner, next_hop),
+                    None => debug_panic!("the put has ended"),
                 }
             }
             Choice::Wait(owner) => self.wait_for_coordinator(local, id, owner),

@@ -14,7 +14,7 @@ use rand::RngExt;
 use rand::seq::{IndexedRandom, IteratorRandom};
 
 use self::client::{Client, Inbox, Outcome, Step, Transaction, key};
-use super::Cluster;
+use super::{Cluster, id_of};
 use super::race::Disturbance;
 use crate::fault::{Fault, FaultSet};
 use crate::history::RuntimeViolation;
@@ -34,6 +34,10 @@ const MAX_CLOCK_OFFSET_US: i64 = 400_000;
 const MAX_STATES: usize = 100_000;
 /// The time for which a node fails, in microseconds. It outlasts the timeouts of requests.
 const OUTAGE_US: u64 = 7_000_000;
+/// The length of a pause after which a node still applies the puts that were forwarded to it, in microseconds.
+const SHORT_PAUSE_US: u64 = 700_000;
+/// The longest time for which a failure waits for a move to commit at the node, in microseconds.
+const MAX_AIM_US: u64 = 300_000;
 /// The longest time that a read or a plain `SET` may take when another node fails, in microseconds.
 const MAX_LATENCY_US: u64 = 250_000;
 /// The number that the moves begin with.
@@ -67,6 +71,13 @@ impl Model for Numbers {
         let matches = operation.response.as_ref().is_none_or(|(_, actual)| *actual == responses);
         Vec::from_iter(matches.then_some(Self(numbers)))
     }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Failure {
+    Kill,
+    Pause,
+    ShortPause,
 }
 
 /// A transaction in progress.
@@ -266,15 +277,20 @@ impl Cluster {
     fn run_with_failure(&mut self, rng: &mut Rng) {
         let victim = self.owners_of(&key(SHARED_KEYS + rng.random_range(0..NODES)))[0];
         self.run_alone(victim, single(0, Step::Set(MOVED_NUMBER)));
-        let fails_at = self.now + rng.random_range(20_000..60_000);
+        let failure = *[Failure::Kill, Failure::Pause, Failure::ShortPause].choose(rng).unwrap_or(&Failure::Kill);
+        let aims_from = self.now + rng.random_range(20_000..60_000);
+        let mut fails_at = aims_from + if rng.random() { MAX_AIM_US } else { 0 };
         let mut has_failed = false;
         let mut movers: [Option<Running>; NODES] = Default::default();
         let mut setters: [Option<Running>; NODES] = Default::default();
         let mut last_set = [0; NODES];
         loop {
-            if !has_failed && self.now >= fails_at {
+            let is_committing = |mover: &Running| mover.client.recipient.get() == Some(id_of(victim));
+            let is_hit = self.now >= aims_from && movers.iter().flatten().any(is_committing);
+            if !has_failed && (self.now >= fails_at || is_hit) {
                 has_failed = true;
-                self.fail_node(victim, rng.random());
+                fails_at = self.now;
+                self.fail_node(victim, failure);
                 movers[victim] = movers[victim].take().filter(|_| self.nodes[victim].frozen.is_some());
             }
             // Requests continue until the failover, and the rest of the outage passes without them.
@@ -306,7 +322,7 @@ impl Cluster {
             self.advance();
         }
         self.assert_nothing_lost((victim + 1) % NODES);
-        if self.now >= fails_at + OUTAGE_US {
+        if failure != Failure::ShortPause && self.now >= fails_at + OUTAGE_US {
             let description = "the locks of a failed node have lasted until it returned".to_owned();
             self.record_violation(RuntimeViolation::NoProgress(description));
         }
@@ -321,12 +337,14 @@ impl Cluster {
         }
     }
 
-    fn fail_node(&mut self, node: usize, is_paused: bool) {
-        if is_paused {
-            self.freeze(node, OUTAGE_US);
-        } else {
-            self.kill(node);
-            self.schedule(OUTAGE_US, crate::event::Event::Start(node));
+    fn fail_node(&mut self, node: usize, failure: Failure) {
+        match failure {
+            Failure::Kill => {
+                self.kill(node);
+                self.schedule(OUTAGE_US, crate::event::Event::Start(node));
+            }
+            Failure::Pause => self.freeze(node, OUTAGE_US),
+            Failure::ShortPause => self.freeze(node, SHORT_PAUSE_US),
         }
     }
 

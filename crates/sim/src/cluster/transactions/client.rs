@@ -2,7 +2,7 @@
 //!
 //! Its functions are `async` so that each reads from top to bottom. The simulation polls them after every event.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
 use std::rc::Rc;
 use std::task::Poll;
@@ -15,6 +15,7 @@ use gramme_api::{
 use gramme_base::planted;
 use gramme_object::{Command, Content, Expiry, Key, REDIS_TYPE, Reply, WriteOp, parse_integer};
 use gramme_quorum::{GetOptions, RetryClass};
+use gramme_ring::NodeId;
 use gramme_wire::peer::{LockMode, LockTicket, LockedStep, PutOrder};
 
 use crate::cluster::data_types::{content_of, key_in};
@@ -48,9 +49,14 @@ pub(super) type Outcome<T = Vec<i64>> = Result<T, String>;
 /// The place in which a response arrives.
 pub(super) type Inbox = Rc<RefCell<Option<Response>>>;
 
-/// The connection of a client, with the requests that the simulation has not sent yet.
+/// The connection of a client.
 #[derive(Clone, Default)]
-pub(super) struct Client(Rc<RefCell<Vec<(ClientRequest, Inbox)>>>);
+pub(super) struct Client {
+    /// The requests that the simulation has not sent yet.
+    requests: Rc<RefCell<Vec<(ClientRequest, Inbox)>>>,
+    /// The coordinator of the key to which a move has begun to commit a number other than 0.
+    pub(super) recipient: Rc<Cell<Option<NodeId>>>,
+}
 
 pub(super) fn key(number: usize) -> Key {
     key_in(REDIS_TYPE, "transactions", number.to_string())
@@ -70,7 +76,7 @@ fn number_in(stored: &PutResult) -> i64 {
 
 impl Client {
     pub(super) fn take_requests(&self) -> Vec<(ClientRequest, Inbox)> {
-        self.0.take()
+        self.requests.take()
     }
 
     pub(super) async fn run(&self, transaction: &Transaction) -> Outcome {
@@ -129,6 +135,8 @@ impl Client {
             let taken = self.put(from, vec![Command::GetDel], order(from, begin.clone())).await?;
             let add = Command::Increment { field: None, by: number_in(&taken) };
             let given = self.put(to, vec![add], order(to, begin)).await?;
+            let recipient = order(to, LockedStep::Commit).ticket().map(|ticket| ticket.coordinator);
+            self.recipient.set(recipient.filter(|_| number_in(&taken) != 0));
             let mut waves = [(given.flow, to), (taken.flow, from)];
             waves.sort_unstable();
             for wave in waves.chunks(if planted!(OneWave) { 2 } else { 1 }) {
@@ -204,7 +212,7 @@ impl Client {
 
     fn send(&self, request: ClientRequest) -> Inbox {
         let inbox = Inbox::default();
-        self.0.borrow_mut().push((request, Rc::clone(&inbox)));
+        self.requests.borrow_mut().push((request, Rc::clone(&inbox)));
         inbox
     }
 
