@@ -195,9 +195,10 @@ pub(crate) async fn restore(handle: &Handle, parts: &Parts, body: &mut Body) -> 
         delivered_at_ms: hex_param(&parts.uri, "delivered_at")?,
         read: Params::parse(&parts.uri)?.get,
     };
-    let (body, _permit) =
+    let (body, mut reservation) =
         PendingBody::new(&parts.headers, body).read(handle, MAX_BODY_BYTES, Vec::new()).await?;
     let rows = Row::read_all(&body).map_err(|error| HttpError::bad_request("bad-body", error.to_string()))?;
+    reservation.resize(reservation.bytes() + restore::decoded_bytes(&rows)).await?;
     let mut response = RestoreResponse::default();
     for (key, result) in restore::restore(handle, rows, &options).await? {
         match result {

@@ -240,7 +240,8 @@ fn encoded_content(sibling: &Sibling) -> &[u8] {
 }
 
 /// Returns whether an encoded object has a collection, without reading its values, or `None` if it is malformed.
-pub(crate) fn has_collection(bytes: &Bytes) -> Option<bool> {
+#[must_use]
+pub fn has_collection(bytes: &Bytes) -> Option<bool> {
     let mut rest = bytes.get(2..)?;
     Context::decode(&mut rest).ok()?;
     for _ in 0..rest.try_get_u32_le().ok()? {

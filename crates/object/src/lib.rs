@@ -35,7 +35,7 @@ mod visible;
 
 pub use bit_field::{BitField, BitOperation, Overflow};
 pub use bucket_type::{BucketType, REDIS_DATABASES};
-pub use codec::{DecodeError, FORMAT_VERSION};
+pub use codec::{DecodeError, FORMAT_VERSION, has_collection};
 pub use collection::{Collection, Page, Value, ValueView};
 pub use command::{Command, CommandError, Replies, Reply, parse_integer};
 pub use crdt::apply::{CommandContext, CommandOutcome, CrdtOutcome, CrdtVersion, CrdtWrite, Freshness};

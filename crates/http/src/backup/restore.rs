@@ -21,7 +21,7 @@ use gramme_api::{ClientGet, ClientPut, ClientRequest, Response, Scope};
 use gramme_gossip::MemberState;
 use gramme_object::{
     Command, ConflictResolution, ETag, Expiry, Key, MutationError, Object, TimeBounds, VisibleObject,
-    VisibleSibling, WriteOp,
+    VisibleSibling, WriteOp, has_collection,
 };
 use gramme_quorum::{GetError, GetOptions, PutError, PutOptions, Quorum, RetryClass};
 use gramme_runtime::driver::Handle;
@@ -33,6 +33,8 @@ use crate::error::HttpError;
 
 /// The maximum number of keys that are restored concurrently.
 const MAX_CONCURRENT_RESTORES: usize = 64;
+/// The memory that writing a collection of small members takes, relative to the size of its row.
+const DECODED_FACTOR: usize = 16;
 const SHUTTING_DOWN: RequestError = RequestError::ShuttingDown { is_write: true };
 
 #[derive(Clone, Debug)]
@@ -43,6 +45,12 @@ pub(super) struct Options {
     /// nodes are unreachable.
     pub(super) delivered_at_ms: Option<u64>,
     pub(super) read: GetOptions,
+}
+
+/// Returns the memory that restoring `rows` needs beyond their own size, in bytes.
+pub(super) fn decoded_bytes(rows: &[Row]) -> usize {
+    let collections = rows.iter().filter(|row| has_collection(&row.object) == Some(true));
+    collections.map(|row| DECODED_FACTOR * row.object.len()).sum()
 }
 
 /// Restores `rows`, and returns the result for each key. A key that fails does not prevent the others.
