@@ -4,6 +4,7 @@
 //! Serde accepts a missing `Option` field unless it has a `deserialize_with` attribute. Every optional field that can make the
 //! cluster unhealthy therefore has that attribute: its value can be `null`, but the field must be present.
 
+use std::collections::BTreeMap;
 use std::collections::BTreeSet;
 use std::fmt;
 use std::time::{Duration, UNIX_EPOCH};
@@ -323,6 +324,9 @@ pub enum PendingRepair {
 pub struct BackgroundRate {
     pub bytes_per_second: u64,
     pub max_bytes_per_second: u64,
+    /// The part of `bytes_per_second` that each busy job has, by its name.
+    #[serde(default)]
+    pub shares: BTreeMap<String, u64>,
 }
 
 /// The progress of a node that is recovering, or to which partitions are being transferred.

@@ -142,9 +142,10 @@ impl AdaptiveThrottle {
         other.latencies.reset();
     }
 
-    /// Adopts the rate of the throttle that takes this one's latencies.
+    /// Adopts the rates of the throttle that takes this one's latencies.
     pub const fn follow(&mut self, leader: &Self) {
         self.rate = leader.rate;
+        self.max_rate = leader.max_rate;
     }
 
     /// Ends the current latency measurement period, typically one second, and returns the adjusted rate limit

@@ -2,6 +2,7 @@
 #![forbid(unsafe_code)]
 
 mod hashed_key;
+mod job;
 mod last_backup;
 mod pattern_change;
 mod properties;
@@ -16,6 +17,7 @@ pub use hashed_key::{
     HashedKey, LEAF_BITS, MAX_SHARDS, Namespace, ScanBound, digest_of, is_within, leaf_bits, leaf_range,
     origin_partition, ring_slice, shard_of,
 };
+pub use job::Job;
 pub use last_backup::{
     BACKUP_MAX_AGE, DEFAULT_BACKUP_MAX_AGE_SECS, LAST_BACKUP, LocationBackup, MAX_BACKUP_LOCATIONS,
     backup_age_secs,
@@ -27,12 +29,13 @@ pub use properties::{
     Scope, USERS,
 };
 pub use request::{
-    ClientGet, ClientListKeys, ClientLock, ClientPut, ClientRequest, ClientUnlock, ClientWatch,
-    ClusterStatus, ClusterTime, Cursor, DataLossReport, ExchangeProgress, ExplainResult, ExportPage,
-    ExportSources, GcBlocker, GetResult, HintBacklog, HostStatus, INDEXES, IndexItem, IndexResult,
-    IndexStatus, KeysPage, LeafDigests, LockGrant, LockPurpose, MAX_PLAN_CHANGES, MAX_WAIT_MS, NodeStatus,
-    PlanChange, PlanCommand, PlanError, PlanNode, PlanView, PutResult, RangeResult, RecoveringPartition,
-    ReplicaContent, ReplicaInfo, Response, ScrubProgress, Snapshot, TransferNode, TransfersView, Validity,
+    BackgroundStatus, ClientGet, ClientListKeys, ClientLock, ClientPut, ClientRequest, ClientUnlock,
+    ClientWatch, ClusterStatus, ClusterTime, Cursor, DataLossReport, ExchangeProgress, ExplainResult,
+    ExportPage, ExportSources, GcBlocker, GetResult, HintBacklog, HostStatus, INDEXES, IndexItem,
+    IndexResult, IndexStatus, KeysPage, LeafDigests, LockGrant, LockPurpose, MAX_PLAN_CHANGES, MAX_WAIT_MS,
+    NodeStatus, PlanChange, PlanCommand, PlanError, PlanNode, PlanView, PutResult, RangeResult,
+    RecoveringPartition, ReplicaContent, ReplicaInfo, Response, ScrubProgress, Snapshot, TransferNode,
+    TransfersView, Validity,
 };
 pub use signing::SigningKeys;
 pub use stats::Stats;

@@ -174,6 +174,8 @@ gramme_base::stats! {
             data_loss_events,
             /// Time during which the rate limit for background work was below half of its maximum.
             background_throttled_seconds,
+            /// Cost of the background work that has counted toward the rate limit, by job.
+            background_bytes { background_job: ["handoff", "anti-entropy", "scrub", "indexes", "export", "disk-check"] },
             /// Gossip messages that this node sent.
             gossip_sent_messages,
             /// Bytes of gossip messages that this node sent.
@@ -226,8 +228,10 @@ gramme_base::stats! {
             cluster_version,
             /// Highest cluster version that this node supports.
             supported_cluster_version,
-            /// Current rate limit for hinted handoff, anti-entropy and scrubs combined.
+            /// Current rate limit for all background work.
             background_rate_limit_bytes_per_second,
+            /// Share of that limit that each job has, or 0 if the job is idle.
+            background_share_bytes_per_second { background_job: ["handoff", "anti-entropy", "scrub", "indexes", "export", "disk-check"] },
             /// 99th percentile of foreground disk latency in the last second, or 0 if there was no I/O.
             disk_latency_p99_us,
             /// Size of the write batches that are waiting for the commit log.

@@ -85,6 +85,12 @@ impl TokenBucket {
         self.tokens.max(0).unsigned_abs() / MICROS_PER_UNIT
     }
 
+    /// Returns the number of whole tokens that were consumed beyond the balance.
+    #[must_use]
+    pub fn debt(&self) -> u64 {
+        self.tokens.min(0).unsigned_abs() / MICROS_PER_UNIT
+    }
+
     /// Returns `true` if a refill would add nothing.
     #[must_use]
     pub const fn is_full(&self) -> bool {

@@ -10,7 +10,7 @@ use gramme_gossip::MemberState;
 use gramme_quorum::ActorEpoch;
 use gramme_ring::{NodeId, PartitionId};
 use gramme_step::{Instant, StepContext};
-use gramme_wire::peer::{ClockEcho, Degradation, HandoffWatermark, Heartbeat};
+use gramme_wire::peer::{ClockEcho, Degradation, DiskPressure, HandoffWatermark, Heartbeat};
 
 use crate::clock::max_drift_us;
 
@@ -112,6 +112,11 @@ impl Peers {
         self.state(node) == MemberState::Alive && !self.is_degraded(node)
     }
 
+    /// Returns `true` if a peer has last reported that it rejects some writes for lack of disk space.
+    pub fn is_low_on_space(&self, node: NodeId) -> bool {
+        self.heartbeat(node).is_some_and(|heartbeat| heartbeat.disk_pressure != DiskPressure::Normal)
+    }
+
     /// Returns the number of degraded members.
     pub fn degraded_count(&self) -> usize {
         self.degraded.len()
@@ -183,7 +188,7 @@ impl Peers {
     /// latest data loss.
     pub fn current_heartbeat(&self, node: NodeId, cx: &StepContext) -> Option<&Heartbeat> {
         let is_current = |heartbeat: &&Heartbeat| {
-            (heartbeat.acked_boot, heartbeat.acked_data_loss_count) == (cx.boot, cx.stats.data_loss_events)
+            (heartbeat.acked_boot, heartbeat.acked_data_loss_count) == (cx.boot, cx.data_losses)
         };
         self.heartbeat(node).filter(is_current)
     }

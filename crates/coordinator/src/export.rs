@@ -15,7 +15,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use gramme_api::{
-    ClientGet, ExportPage, ExportSources, GetResult, HashedKey, LeafDigests, Response, ScanBound,
+    ClientGet, ExportPage, ExportSources, GetResult, HashedKey, Job, LeafDigests, Response, ScanBound,
 };
 use gramme_base::debug_panic;
 use gramme_gossip::MemberState;
@@ -23,9 +23,9 @@ use gramme_object::{Key, MessageObject};
 use gramme_quorum::{GetError, GetOptions, Quorum, QuorumNotMet, ReplicaError};
 use gramme_ring::{NodeId, PartitionId};
 use gramme_shard::{ShardContext, digest, request_header, to_replica_error};
-use gramme_step::{ClientRequestId, Instant, RequestId, StepContext, Timer};
+use gramme_step::{ClientRequestId, Cost, Demand, Instant, RequestId, StepContext, Timer};
 use gramme_wire::PeerMessage;
-use gramme_wire::peer::{CompareRange, CompareRangeReply, Leaves, LeavesReply, RangeDigest};
+use gramme_wire::peer::{CompareRange, CompareRangeReply, DiskPressure, Leaves, LeavesReply, RangeDigest};
 
 use crate::Coordinator;
 use crate::key_read::KeyReader;
@@ -34,6 +34,8 @@ use crate::table::Request;
 
 /// The maximum number of concurrent export requests.
 const MAX_CONCURRENT_EXPORTS: usize = 64;
+/// The interval at which a response that waits for the rate limit checks whether its share has grown, in microseconds.
+const RECHECK_US: u64 = 100_000;
 
 /// One owner's row for a key: the digest of its versions and the encoded object.
 type ReplicaRow = (Option<u128>, MessageObject);
@@ -71,8 +73,9 @@ impl Coordinator {
     ) {
         let ClientExport { partition, kind, sources, timeout_ms, .. } = request;
         let exists = local.cluster.map.layout().assignment(partition).is_some();
-        // Reject the request if throttling would delay the response by more than half of the timeout.
-        let is_late = self.next_export_at > local.cx.now.monotonic + u64::from(timeout_ms) * 500;
+        // No response waits for more than half of its timeout, so the debt could otherwise grow without limit.
+        let debt = Cost::of_bytes(local.cx.balance(Job::Export).debt());
+        let is_late = debt.duration_us(local.cx.budget.throttle.rate()) > u64::from(timeout_ms) * 500;
         if !exists || is_late || self.exports.len() >= MAX_CONCURRENT_EXPORTS {
             let error = if exists { GetError::Overloaded } else { GetError::Other };
             return local.cx.reply(request_id, error_response(kind, error));
@@ -85,6 +88,8 @@ impl Coordinator {
             kind,
             sources,
             timeout_ms,
+            cost: Cost::default(),
+            responds_by: local.cx.deadline_after(timeout_ms / 2),
             stage: Stage::Collecting(Round::new(&owners)),
         };
         let id = self.exports.insert(local.cx, deadline, self.memory.acquire(0), export).id();
@@ -183,21 +188,15 @@ impl Coordinator {
             }
             // The page ends with the get in flight.
             Stage::Reading(_) => {}
-            Stage::Throttled(_) => {
-                if let Some(PendingExport { request_id, stage: Stage::Throttled(response), .. }) =
-                    self.exports.remove(local.cx, id).map(|export| export.state)
-                {
-                    local.cx.reply(request_id, *response);
-                }
-            }
+            Stage::Throttled(_) => self.release_export(local.cx, id),
         }
     }
 
-    /// Ends an export's round once its sources have responded or failed, and charges it to the background rate limit.
+    /// Ends an export's round once its sources have responded or failed.
     pub(crate) fn try_end_export_round(&mut self, local: &mut ShardContext<'_>, id: RequestId) {
         let Some(export) = self.exports.get_mut(id) else { return debug_panic!("the export has ended") };
         let PendingExport { partition, kind, sources, .. } = export.state;
-        let Stage::Collecting(round) = &mut export.stage else { return };
+        let Stage::Collecting(round) = &mut export.state.stage else { return };
         let quorum = local.cluster.map.quorum(partition);
         if round.must_wait(local, sources, quorum) {
             return;
@@ -205,20 +204,19 @@ impl Coordinator {
         round.time_out();
         // The owners read concurrently, so only the largest part is charged.
         let bytes = round.replies().values().map(ExportPart::bytes).max().unwrap_or_default();
-        let ready_at = self.next_export_at.max(local.cx.now.monotonic);
-        self.next_export_at = ready_at + bytes as u64 * 1_000_000 / local.cx.throttle.rate().max(1);
+        export.state.cost = Cost::of_bytes(bytes as u64);
         let response = match (round.missing_owners(sources, quorum), kind) {
             (Err(not_met), _) => error_response(kind, GetError::Unavailable(not_met)),
             (Ok(missing), ExportKind::Leaves) => {
                 Response::Leaves(Ok(LeafDigests { leaves: round.agreed_leaves(), missing }))
             }
             (Ok(missing), ExportKind::Rows(_, last)) => {
-                let draft = round.compare_rows(local, last, missing, ready_at);
+                let draft = round.compare_rows(local, last, missing);
                 export.stage = Stage::Reading(draft);
                 return self.read_next_export_key(local, id);
             }
         };
-        self.respond_export(local.cx, id, response, ready_at);
+        self.respond_export(local.cx, id, response);
     }
 
     /// Starts the get of the next key on which the owners disagree, or responds if none remains.
@@ -232,8 +230,7 @@ impl Coordinator {
             return self.start_key_read(local, KeyReader::Export(id), get);
         }
         let page = std::mem::take(&mut draft.page);
-        let ready_at = draft.ready_at;
-        self.respond_export(local.cx, id, Response::ExportRange(Ok(page)), ready_at);
+        self.respond_export(local.cx, id, Response::ExportRange(Ok(page)));
     }
 
     /// Adds the result of an export's get to its page.
@@ -243,10 +240,9 @@ impl Coordinator {
         id: RequestId,
         result: Result<GetResult, GetError>,
     ) {
-        let now = local.cx.now.monotonic;
         let found = match result {
             Ok(found) => found,
-            Err(error) => return self.respond_export(local.cx, id, Response::ExportRange(Err(error)), now),
+            Err(error) => return self.respond_export(local.cx, id, Response::ExportRange(Err(error))),
         };
         let Some(export) = self.exports.get_mut(id) else { return debug_panic!("the export has ended") };
         let is_late = export.remaining_ms(local.cx) <= export.timeout_ms / 2;
@@ -265,16 +261,32 @@ impl Coordinator {
         self.read_next_export_key(local, id);
     }
 
-    /// Sends the response to an export at `ready_at`, or now if that time has passed.
-    fn respond_export(&mut self, cx: &mut StepContext, id: RequestId, response: Response, ready_at: Instant) {
+    /// Sends the response to an export as soon as the rate limit allows.
+    fn respond_export(&mut self, cx: &mut StepContext, id: RequestId, response: Response) {
         let Some(export) = self.exports.get_mut(id) else { return debug_panic!("the export has ended") };
-        if ready_at <= cx.now.monotonic {
-            let request_id = export.request_id;
-            self.exports.remove(cx, id);
-            return cx.reply(request_id, response);
-        }
         export.stage = Stage::Throttled(Box::new(response));
-        export.set_deadline(cx, ready_at);
+        self.release_export(cx, id);
+    }
+
+    /// Sends a throttled response, or sets its timer if it must still wait.
+    fn release_export(&mut self, cx: &mut StepContext, id: RequestId) {
+        let Some(export) = self.exports.get_mut(id) else { return debug_panic!("the export has ended") };
+        let now = cx.now.monotonic;
+        let due_at = Instant(cx.balance(Job::Export).ready_at()).min(export.responds_by);
+        if now < due_at {
+            return export.set_deadline(cx, due_at.min(now + RECHECK_US));
+        }
+        if let Some(PendingExport { request_id, cost, stage: Stage::Throttled(response), .. }) =
+            self.exports.remove(cx, id).map(|export| export.state)
+        {
+            cx.charge(Job::Export, cost);
+            cx.reply(request_id, *response);
+        }
+    }
+
+    /// Returns how much of the rate limit the exports need. A backup has no request here while it stores a page.
+    pub fn export_demand(&self, cx: &StepContext) -> Demand {
+        if self.exports.len() > 0 || cx.budget.has_spent(Job::Export) { Demand::High } else { Demand::Idle }
     }
 }
 
@@ -306,6 +318,10 @@ pub(crate) struct PendingExport {
     sources: ExportSources,
     /// The timeout of the round, and of each get.
     timeout_ms: u32,
+    /// The work of the round, which is charged with the response.
+    cost: Cost,
+    /// The time after which the response no longer waits for the rate limit.
+    responds_by: Instant,
     stage: Stage,
 }
 
@@ -313,7 +329,7 @@ pub(crate) struct PendingExport {
 enum Stage {
     Collecting(Round<ExportPart>),
     Reading(DraftPage),
-    /// The background throttle delays the finished response.
+    /// The rate limit delays the finished response.
     Throttled(Box<Response>),
 }
 
@@ -324,8 +340,6 @@ struct DraftPage {
     /// The keys of the missing rows, in the order of the page. The first one is being read.
     divergent: VecDeque<HashedKey>,
     r: Quorum,
-    /// The earliest time at which the background throttle allows the response.
-    ready_at: Instant,
 }
 
 impl Request for PendingExport {
@@ -377,13 +391,7 @@ impl Round<ExportPart> {
         found.into_iter().map(|(number, sums)| (number, agreed(&sums))).collect()
     }
 
-    fn compare_rows(
-        &self,
-        local: &ShardContext<'_>,
-        last: u64,
-        missing: Vec<NodeId>,
-        ready_at: Instant,
-    ) -> DraftPage {
+    fn compare_rows(&self, local: &ShardContext<'_>, last: u64, missing: Vec<NodeId>) -> DraftPage {
         let parts = self.replies();
         let count = parts.len();
         let through = |part: &ExportPart| {
@@ -418,7 +426,7 @@ impl Round<ExportPart> {
                 None => divergent.push_back(local.cluster.map.hash_key(key)),
             }
         }
-        DraftPage { page, divergent, r, ready_at }
+        DraftPage { page, divergent, r }
     }
 }
 
@@ -448,6 +456,7 @@ fn send_request(local: &mut ShardContext<'_>, owner: NodeId, id: RequestId, requ
                 after,
                 last_key: None,
                 keys: Vec::new(),
+                disk_pressure: DiskPressure::Normal,
             })
         }
     };

@@ -312,7 +312,9 @@ impl Coordinator {
                 }
                 match self.forwards.get_mut(id) {
                     // The outcome of a put that is sent there would probably be unknown.
-                    Some(forward) if is_silent && forward.relay_to.is_none() => self.wait_for_coordinator(local, id, owner),
+                    Some(forward) if is_silent && forward.relay_to.is_none() => {
+                        self.wait_for_coordinator(local, id, owner);
+                    }
                     Some(forward) => forward.send(local, owner, next_hop),
                     None => debug_panic!("the put has ended"),
                 }

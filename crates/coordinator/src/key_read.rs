@@ -81,7 +81,7 @@ impl Coordinator {
                 self.on_barrier(local, client, *get, &outcome);
             }
             (KeyReader::Grant(key, lock), Response::Put(outcome)) => {
-                self.on_grant_barrier(local.cx, &key, lock, &outcome)
+                self.on_grant_barrier(local.cx, &key, lock, &outcome);
             }
             _ => debug_panic!("a request had the response of another kind"),
         }

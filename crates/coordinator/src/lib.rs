@@ -140,8 +140,6 @@ pub struct Coordinator {
     watches: Watches,
     explains: RequestTable<PendingExplain>,
     exports: RequestTable<PendingExport>,
-    /// The earliest time at which the background throttle allows the next export response.
-    next_export_at: Instant,
     complete_reads: CompleteReads,
     dedup: DedupTable,
     /// The peers that requested this node's replication progress, each with the puts that must finish first.

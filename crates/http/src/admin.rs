@@ -207,8 +207,14 @@ pub(crate) fn render(status: &ClusterStatus, handle: &Handle) -> StatusResponse 
         gc_lag_ms: status.gc_lag_us / 1_000,
         gc_blocked_by: id_strings(&status.gc_blocked_by),
         background: BackgroundRate {
-            bytes_per_second: status.background.0,
-            max_bytes_per_second: status.background.1,
+            bytes_per_second: status.background.rate,
+            max_bytes_per_second: status.background.max_rate,
+            shares: status
+                .background
+                .shares
+                .iter()
+                .map(|(job, share)| (job.name().to_owned(), *share))
+                .collect(),
         },
         scrub: status.scrub.map(|scrub| ScrubStatus {
             done: scrub.done,

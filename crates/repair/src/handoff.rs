@@ -25,14 +25,14 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 
-use gramme_api::{HashedKey, Namespace};
-use gramme_base::{TokenBucket, debug_panic, planted};
+use gramme_api::{HashedKey, Job, Namespace};
+use gramme_base::{debug_panic, planted};
 use gramme_gossip::MemberState;
 use gramme_object::{OutgoingObject, StoredObject};
 use gramme_ring::NodeId;
 use gramme_shard::{ShardContext, request_header};
 use gramme_step::{
-    Instant, LoadFailed, RequestId, ScanPage, ScanRange, ScanWaiter, ShardEvent, StepContext, Throttled,
+    Cost, Demand, Instant, LoadFailed, RequestId, ScanPage, ScanRange, ScanWaiter, ShardEvent, StepContext,
     Timer,
 };
 use gramme_wire::PeerMessage;
@@ -51,14 +51,10 @@ const DELIVERY_TIMEOUT_US: u64 = 10_000_000;
 const MAX_DELIVERY_TIMEOUT_US: u64 = 160_000_000;
 /// The longest delivery that lets the window grow, in microseconds. The next ones can take twice as long.
 const PROMPT_DELIVERY_US: u64 = DELIVERY_TIMEOUT_US / 3;
-/// The rate limit for all hinted handoff deliveries until the background throttle sets one, in bytes per
-/// second. It is the lowest that an operator can choose.
-const INITIAL_BYTES_PER_SECOND: u64 = 1 << 20;
 
 /// The hinted handoff state of one shard, which delivers stored hints to their owners.
 #[derive(Debug)]
 pub struct HintedHandoff {
-    token_bucket: TokenBucket,
     passes: BTreeMap<NodeId, HandoffPass>,
     /// The in-flight hint deliveries, by ID.
     deliveries: BTreeMap<u64, Delivery>,
@@ -162,22 +158,9 @@ enum DeliveryResult {
     Failed,
 }
 
-impl Throttled for HintedHandoff {
-    fn is_busy(&self) -> bool {
-        !self.passes.is_empty()
-    }
-
-    fn set_rate(&mut self, cx: &mut StepContext, bytes_per_second: u64) {
-        self.token_bucket.set_rate(cx.now.monotonic.0, bytes_per_second);
-        // The new rate may allow an earlier delivery.
-        self.set_timer(cx);
-    }
-}
-
 impl Default for HintedHandoff {
     fn default() -> Self {
         Self {
-            token_bucket: TokenBucket::new(INITIAL_BYTES_PER_SECOND),
             passes: BTreeMap::new(),
             deliveries: BTreeMap::new(),
             requests: BTreeMap::new(),
@@ -191,6 +174,11 @@ impl Default for HintedHandoff {
 }
 
 impl HintedHandoff {
+    /// Returns how much of the rate limit the deliveries need.
+    pub fn demand(&self) -> Demand {
+        if self.passes.is_empty() { Demand::Idle } else { Demand::High }
+    }
+
     /// Returns the in-progress attempt to deliver the hints stored for `target`, if there is one.
     pub fn pass(&self, target: NodeId) -> Option<&HandoffPass> {
         self.passes.get(&target)
@@ -308,17 +296,16 @@ impl HintedHandoff {
     /// Sends as many hints as the rate and concurrency limits allow, reads further pages of hints, and
     /// finishes handoff for completed target nodes.
     fn drive(&mut self, local: &mut ShardContext<'_>) {
-        self.token_bucket.refill(local.cx.now.monotonic.0);
         let round_robin = self.passes.range(self.next_target..).chain(self.passes.range(..self.next_target));
         for target in round_robin.map(|(target, _)| *target).collect::<Vec<_>>() {
-            while self.token_bucket.has_tokens()
+            while local.cx.balance(Job::Handoff).has_tokens()
                 && let Some(pass) = self.passes.get_mut(&target).filter(|pass| pass.has_room())
                 && let Some(hint) = pass.waiting.pop_front()
             {
                 pass.in_flight += 1;
                 pass.in_flight_bytes += hint.1.len();
                 let pass = pass.number;
-                self.token_bucket.consume(hint.1.len() as u64);
+                local.cx.charge(Job::Handoff, Cost::of_seek(hint.1.len() as u64));
                 self.next_target = NodeId(target.0.wrapping_add(1));
                 self.deliver(local, pass, target, hint);
             }
@@ -493,11 +480,11 @@ impl HintedHandoff {
 
     /// Sets the timer for the next delivery timeout, or for the time at which the rate limit allows another
     /// delivery.
-    fn set_timer(&mut self, cx: &mut StepContext) {
+    pub fn set_timer(&mut self, cx: &mut StepContext) {
+        let balance = cx.balance(Job::Handoff);
         let next_deadline = self.deliveries.values().map(Delivery::deadline).min();
-        let is_waiting =
-            !self.token_bucket.has_tokens() && self.passes.values().any(|pass| !pass.waiting.is_empty());
-        let refill_at = is_waiting.then(|| Instant(self.token_bucket.ready_at()));
+        let is_waiting = !balance.has_tokens() && self.passes.values().any(|pass| !pass.waiting.is_empty());
+        let refill_at = is_waiting.then(|| Instant(balance.ready_at()));
         cx.timers.set_if_earlier(
             &mut self.timer,
             next_deadline.into_iter().chain(refill_at).min(),

@@ -37,15 +37,15 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use gramme_api::{HashedKey, ScrubProgress, digest_of, ring_slice};
-use gramme_base::{DecodeError, TokenBucket};
+use gramme_api::{HashedKey, Job, ScrubProgress, digest_of, ring_slice};
+use gramme_base::DecodeError;
 use gramme_merkle::Leaf;
 use gramme_object::{StoredObject, limits};
 use gramme_ring::{KeyHash, PartitionId};
 use gramme_shard::{ChangeMarker, RemainingRows, ShardContext, ShardStore};
 use gramme_step::{
-    DurabilityLevel, Effect, Instant, LoadFailed, MetaRecords, RecordKind, ScanPage, ScanRange, ScanWaiter,
-    SpaceUse, StepContext, Throttled, Timer,
+    Cost, Demand, DurabilityLevel, Effect, Instant, LoadFailed, MetaRecords, RecordKind, ScanPage, ScanRange,
+    ScanWaiter, SpaceUse, StepContext, Timer,
 };
 use gramme_wire::peer::{CollectionSize, DiskPressure, GroupSize, Priority};
 
@@ -69,8 +69,6 @@ const POLL_INTERVAL_MS: u64 = 1_000;
 const MAX_SWEEPS: usize = 4;
 /// The lag from which sweeps get as much CPU time as clients, so that garbage cannot grow without limit, in microseconds.
 const MAX_SWEEP_LAG_US: u64 = 60_000_000;
-/// The bytes that the scrub charges to its rate limit for each scanned row, in addition to the row's size.
-const ROW_COST_BYTES: u64 = 256;
 /// The maximum number of Merkle leaves that the scrub queues for a recheck because their rows did not match
 /// their digest. The next pass finds the rest.
 const MAX_MISMATCHED_LEAVES: usize = 1_024;
@@ -107,7 +105,7 @@ struct ScrubPass {
     /// The longest time for each partition with which the pass ends before the next one is due, in microseconds.
     max_partition_us: u64,
     /// The bytes that the pass has read since it started or stored its position.
-    unrecorded_bytes: u64,
+    unrecorded: Cost,
     /// For each ring slice that has indexes, the partition with which their check starts.
     index_checks: BTreeMap<u8, PartitionId>,
 }
@@ -153,7 +151,6 @@ struct ScrubCursor {
 /// The background scrub of one shard, which verifies rows, purges expired values and collects tombstones.
 #[derive(Debug)]
 pub struct Scrub {
-    token_bucket: TokenBucket,
     pass: Option<ScrubPass>,
     /// The time at which the next scrub of all the shard's partitions is due.
     next: Instant,
@@ -178,7 +175,6 @@ pub struct Scrub {
 impl Default for Scrub {
     fn default() -> Self {
         Self {
-            token_bucket: TokenBucket::new(0),
             pass: None,
             next: Instant(0),
             position: None,
@@ -233,10 +229,17 @@ impl Scrub {
         self.large_collections.iter().filter(is_current).map(|large| large.size.clone()).collect()
     }
 
+    /// Returns how much of the rate limit the scrub needs. A pass starts with every run, which is also when a node recovers or
+    /// receives partitions.
+    pub fn demand(&self, cx: &StepContext) -> Demand {
+        // A pass that is pausing leaves its share to the other jobs.
+        let is_limited = self.pass.is_some() && !cx.balance(Job::Scrub).has_tokens();
+        if is_limited || self.cursors.len() > self.sweep_count() { Demand::Low } else { Demand::Idle }
+    }
+
     /// Starts the garbage collection that is due, and continues the scrub as far as the rate limit allows.
     pub fn on_timer(&mut self, local: &mut ShardContext<'_>) {
         let now = local.cx.now.monotonic;
-        self.token_bucket.refill(now.0);
         // The timer follows the wall clock, so that all owners start a sweep at the same time.
         let delay_ms = POLL_INTERVAL_MS - local.cluster.clock.now_ms(local.cx.now) % POLL_INTERVAL_MS;
         local.cx.timers.set(now + delay_ms * 1_000, Timer::Gc);
@@ -288,7 +291,7 @@ impl Scrub {
             first_leaf,
             due_at: now,
             max_partition_us: self.next.since(now) / remaining.len() as u64,
-            unrecorded_bytes: 0,
+            unrecorded: Cost::default(),
             index_checks,
             remaining,
         });
@@ -308,7 +311,7 @@ impl Scrub {
         if local.store.is_overloaded(local.cx) || local.store.is_full(local.cx, Priority::Background) {
             return;
         }
-        let has_tokens = self.token_bucket.has_tokens();
+        let has_tokens = local.cx.balance(Job::Scrub).has_tokens();
         if has_tokens
             && self.cursors.len() == self.sweep_count()
             && let Some(cursor) = self.next_cursor(local)
@@ -383,8 +386,8 @@ impl Scrub {
         Some(cursor)
     }
 
-    /// Updates the pace and the position of the pass, after its cursor has read a page that cost `bytes`.
-    fn advance_pass(&mut self, local: &mut ShardContext<'_>, cursor: &ScrubCursor, bytes: u64) {
+    /// Updates the pace and the position of the pass, after its cursor has read a page.
+    fn advance_pass(&mut self, local: &mut ShardContext<'_>, cursor: &ScrubCursor, cost: Cost) {
         let Some(pass) = &mut self.pass else { return };
         let position = if cursor.leaf > cursor.last {
             pass.due_at = pass.due_at + cursor.paced_duration_us(local.cx).min(pass.max_partition_us);
@@ -396,9 +399,11 @@ impl Scrub {
             return;
         }
         self.position = Some(position);
-        pass.unrecorded_bytes += bytes;
-        if pass.unrecorded_bytes >= POSITION_INTERVAL_BYTES && local.cx.has_disk_space_for(SpaceUse::Frees) {
-            pass.unrecorded_bytes = 0;
+        pass.unrecorded += cost;
+        if pass.unrecorded >= Cost::of_bytes(POSITION_INTERVAL_BYTES)
+            && local.cx.has_disk_space_for(SpaceUse::Frees)
+        {
+            pass.unrecorded = Cost::default();
             let row = POSITIONS.keyed_row(&local.cx.shard_range, &position);
             local.cx.commit(vec![row], DurabilityLevel::Written, Priority::Background);
         }
@@ -427,7 +432,7 @@ impl Scrub {
             return;
         };
         cursor.slowest_clock_ms = local.slowest_clock(cursor.partition);
-        let mut cost = ROW_COST_BYTES;
+        let mut cost = Cost::of_rows(1, 0);
         local.cx.stats.scrub_rows += page.rows.len() as u64;
         cursor.rows += page.rows.len() as u64;
         let is_newest =
@@ -439,12 +444,12 @@ impl Scrub {
             }
             // Garbage is free, so that the rate limit does not slow down its removal after a restart.
             if !cursor.process_row(local, hashed_key, stored, is_newest) {
-                cost += ROW_COST_BYTES + stored.len() as u64;
+                cost += Cost::of_rows(1, stored.len() as u64);
             }
             cursor.measure_group(hashed_key, stored.len() as u64);
         }
         if !cursor.is_sweep {
-            self.token_bucket.consume(cost);
+            local.cx.charge(Job::Scrub, cost);
         }
         cursor.after = page.next;
         if cursor.after.is_none() {
@@ -530,8 +535,7 @@ impl ScrubCursor {
         if (self.garbage_bytes * BYTES_PER_GARBAGE_BYTE).saturating_mul(cx.gc_urgency().get()) >= self.bytes {
             return 0;
         }
-        let bytes = self.bytes + self.rows * ROW_COST_BYTES;
-        bytes.saturating_mul(1_000_000) / (PACE_BYTES_PER_SECOND >> cx.shard_range.depth)
+        Cost::of_rows(self.rows, self.bytes).duration_us(PACE_BYTES_PER_SECOND >> cx.shard_range.depth)
     }
 
     /// Verifies a row, and purges or garbage-collects it if it is due. Returns `true` if it was.
@@ -608,22 +612,6 @@ impl ScrubCursor {
         if self.changes.is_some() && local.store.change_count(local.cx, self.partition) == self.changes {
             local.store.correct_size(local.cx, self.partition, self.bytes);
         }
-    }
-}
-
-impl Throttled for Scrub {
-    fn is_busy(&self) -> bool {
-        // A pass that is pausing leaves its share to the other tasks.
-        self.pass.is_some() && !self.token_bucket.has_tokens() || self.cursors.len() > self.sweep_count()
-    }
-
-    /// A pass starts with every run, which is also when a node recovers or receives partitions.
-    fn weight(&self) -> u64 {
-        1
-    }
-
-    fn set_rate(&mut self, cx: &mut StepContext, bytes_per_second: u64) {
-        self.token_bucket.set_rate(cx.now.monotonic.0, bytes_per_second);
     }
 }
 

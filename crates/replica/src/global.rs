@@ -4,22 +4,21 @@
 
 use std::collections::BTreeSet;
 
-use gramme_api::{
-    ClientRequest, INDEXES, PlanCommand, PropertiesError, Response, Stats, is_within, shard_of,
-};
+use gramme_api::{ClientRequest, INDEXES, Job, PlanCommand, PropertiesError, Response, is_within, shard_of};
 use gramme_base::{debug_panic, planted};
 use gramme_cluster::{ClusterState, NodeTotals};
 use gramme_gossip::{Input as GossipInput, MemberRecord};
 use gramme_repair::combined_digest;
 use gramme_ring::change::LayoutDelta;
 use gramme_ring::{NodeId, PartitionId};
+use gramme_shard::StoreCounts;
 use gramme_shard::{
     BOOT, DATA_LOSS, DataLossState, MAX_EPOCHS_PER_RUN, MAX_PARTITIONS_PER_REQUEST, MAX_REPLY_BYTES,
     ShardContext, ShardStore,
 };
 use gramme_step::{
-    BatchOp, ClientRequestId, CommitWaiter, Completion, DurabilityLevel, Effect, GlobalTask, Input, Now,
-    ReplyTo, RequestId, ShardEvent, Timer, WriteWaiter,
+    BatchOp, ClientRequestId, CommitWaiter, Completion, Cost, DurabilityLevel, Effect, GlobalTask, Input,
+    Now, ReplyTo, RequestId, ShardEvent, Timer, WriteWaiter,
 };
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{Leaves, LeavesReply, PartitionSeenSet, Phase, Priority, Roots, RootsReply};
@@ -139,12 +138,13 @@ impl GlobalStep<'_> {
 
     /// Returns statistics summed over all shards.
     pub(crate) fn totals(&self) -> NodeTotals {
-        let sum = |metric: fn(&Stats) -> u64| self.shards().map(|shard| metric(&shard.cx.stats)).sum();
+        let sum =
+            |count: fn(StoreCounts) -> u64| self.shards().map(|shard| count(shard.store.counts())).sum();
         NodeTotals {
-            keys: sum(|stats| stats.keys),
-            bytes: sum(|stats| stats.object_bytes),
-            recovering: sum(|stats| stats.partitions_recovering),
-            unverified: sum(|stats| stats.partitions_unverified),
+            keys: sum(|counts| counts.keys),
+            bytes: sum(StoreCounts::object_bytes),
+            recovering: sum(|counts| counts.recovering),
+            unverified: sum(|counts| counts.unverified),
             all_eligible: self.all_eligible(),
         }
     }
@@ -213,6 +213,7 @@ impl GlobalStep<'_> {
             .max()
             .unwrap_or_default();
         let boot = latest.max(started_at_us.saturating_add(MAX_EPOCHS_PER_RUN)).saturating_add(1);
+        self.shard.cx.data_losses += 1;
         self.shard.cx.stats.data_loss_events += 1;
         let mut rows = vec![record, BOOT.row(&boot), DATA_LOSS.row(&DataLossState::DataAndVotes)];
         self.for_each_shard(|_, shard| {
@@ -280,6 +281,7 @@ impl GlobalStep<'_> {
             Input::DiskPressure(room) => self.for_each_shard(|_, shard| shard.cx.set_disk_pressure(room)),
             Input::GcUrgency(urgency) => self.for_each_shard(|_, shard| shard.cx.set_gc_urgency(urgency)),
             Input::HostStatus(machine) => self.for_each_shard(|_, shard| shard.cx.host = machine.clone()),
+            Input::FilesChecked { bytes } => self.shard.cx.charge(Job::DiskCheck, Cost::of_files(bytes)),
             Input::SpareMemory { bytes } => self.for_each_shard(|_, shard| {
                 shard.cx.spare_memory_bytes = bytes >> shard.cx.shard_range.depth;
             }),
@@ -501,11 +503,12 @@ impl GlobalStep<'_> {
             Timer::Heartbeat => self.on_heartbeat_timer(),
             Timer::Throttle => {
                 let limit = cluster.buckets.background_limit();
-                shard.cx.throttle.set_max_rate(limit.map(|mib_per_sec| u64::from(mib_per_sec) << 20));
-                let other_shards = self.other_shards.iter_mut().map(|other| other.throttled_tasks());
-                gramme_step::adapt(
-                    &mut std::iter::once(shard.throttled_tasks()).chain(other_shards).collect::<Vec<_>>(),
+                shard.cx.budget.throttle.set_max_rate(limit.map(|mib_per_sec| u64::from(mib_per_sec) << 20));
+                let other_shards = self.other_shards.iter_mut().map(|other| other.demands());
+                gramme_step::divide(
+                    &mut std::iter::once(shard.demands()).chain(other_shards).collect::<Vec<_>>(),
                 );
+                self.for_each_shard(|_, shard| shard.on_new_shares());
                 self.record_growth();
             }
             Timer::VerifyDeadline => self.on_verify_deadline(),

@@ -146,7 +146,7 @@ impl GlobalStep<'_> {
             log_position: cluster.rollback_detector.log_position(),
             recipient_position: cluster.rollback_detector.signed_position(&cluster.map, to),
             acked_boot: theirs.map_or(0, |heartbeat| heartbeat.boot),
-            data_loss_count: cx.stats.data_loss_events,
+            data_loss_count: cx.data_losses,
             acked_data_loss_count: theirs.map_or(0, |heartbeat| heartbeat.data_loss_count),
             is_quorum_eligible: totals.all_eligible,
             ineligible,
@@ -261,8 +261,7 @@ impl GlobalStep<'_> {
     fn record_heartbeat(&mut self, from: NodeId, heartbeat: Heartbeat) {
         let Self { cluster, shard: Shard { cx, .. }, .. } = self;
         // A heartbeat that was in flight during a data loss proves nothing about the time after the loss.
-        let is_current =
-            heartbeat.acked_boot == cx.boot && heartbeat.acked_data_loss_count == cx.stats.data_loss_events;
+        let is_current = heartbeat.acked_boot == cx.boot && heartbeat.acked_data_loss_count == cx.data_losses;
         let known_nodes: Vec<NodeId> =
             cluster.map.all_known_nodes().filter(|_| is_current && cluster.totals.recovering > 0).collect();
         cluster.peers.record_heartbeat(from, heartbeat, cx.now.monotonic, &known_nodes);
@@ -401,7 +400,9 @@ impl GlobalStep<'_> {
         let Self { cluster, shard: Shard { cx, .. }, .. } = self;
         let mut rows = Vec::from_iter(cluster.rollback_detector.take_dirty_row(&cluster.map));
         // Writes change the positions only while peers are reachable.
-        if !rows.is_empty() || cx.stats.members_down > 0 && cluster.clock.is_stored_time_outdated(cx.now) {
+        let has_down_member =
+            || cluster.map.others(cx.local_id()).any(|other| cluster.peers.state(other) == MemberState::Down);
+        if !rows.is_empty() || cluster.clock.is_stored_time_outdated(cx.now) && has_down_member() {
             rows.extend(cluster.clock.store_time(cx.now));
         }
         if !rows.is_empty() {

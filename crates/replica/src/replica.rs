@@ -15,6 +15,8 @@ use bytes::Bytes;
 use gramme_api::{ClientRequest, Stats, shard_of};
 use gramme_base::{ClusterVersion, debug_panic};
 use gramme_cluster::ClusterState;
+use gramme_cluster::NodeTotals;
+use gramme_gossip::MemberState;
 use gramme_object::Key;
 use gramme_ring::{Layout, NodeId, PartitionId, Partitioner};
 use gramme_shard::Build;
@@ -189,6 +191,28 @@ impl Replica {
     #[must_use]
     pub fn has_peer_in_shutdown(&self) -> bool {
         self.read().cluster.coordination.has_peer_in_shutdown()
+    }
+
+    /// Returns `true` if this node considers all other members alive.
+    #[must_use]
+    pub fn are_peers_alive(&self) -> bool {
+        let cluster = &self.read().cluster;
+        cluster
+            .map
+            .others(self.id())
+            .all(|other| !matches!(cluster.peers.state(other), MemberState::Suspect | MemberState::Down))
+    }
+
+    /// Returns the sums over all shards.
+    #[must_use]
+    pub fn totals(&self) -> NodeTotals {
+        self.lock_all().global().totals()
+    }
+
+    /// Returns the highest rate of background work that the operator allows, in bytes per second.
+    #[must_use]
+    pub fn max_background_rate(&self) -> u64 {
+        self.shard(0).cx.budget.throttle.max_rate()
     }
 
     /// Returns the members to which clients can connect, and their health.

@@ -4,7 +4,7 @@
 //! not belong to one shard, are queued as global tasks. This lets shards run in parallel, each on its own
 //! range of the ring.
 
-use gramme_api::{ClientRequest, RecoveringPartition, Response};
+use gramme_api::{ClientRequest, Job, RecoveringPartition, Response};
 use gramme_base::debug_panic;
 use gramme_cluster::ClusterState;
 use gramme_coordinator::{ClientExport, Coordinator, ExportKind, InFlightMemory, hash_range_in};
@@ -14,8 +14,8 @@ use gramme_repair::{AntiEntropy, HintedHandoff, Scrub};
 use gramme_ring::{KeyHash, NodeId, PartitionId};
 use gramme_shard::{ShardContext, ShardStore, to_replica_error};
 use gramme_step::{
-    ClientRequestId, Completion, Effect, GlobalTask, Input, Instant, LoadFailed, Now, RequestId, ScanPage,
-    ScanWaiter, ShardEvent, StepContext, ThrottledTasks, Timer, WriteWaiter, shard_for,
+    ClientRequestId, Completion, Demand, Demands, Effect, GlobalTask, Input, Instant, LoadFailed, Now,
+    RequestId, ScanPage, ScanWaiter, ShardEvent, StepContext, Timer, WriteWaiter, shard_for,
 };
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{ListKeys, Progress, RequestHeader, ScanIndex};
@@ -60,8 +60,22 @@ impl Shard {
         ShardContext { cx: &mut self.cx, cluster, store: &mut self.store }
     }
 
-    pub(crate) fn throttled_tasks(&mut self) -> ThrottledTasks<'_> {
-        (&mut self.cx, [&mut self.handoff, &mut self.anti_entropy, &mut self.scrub, &mut self.store.indexes])
+    pub(crate) fn demands(&mut self) -> Demands<'_> {
+        let demands = Job::ALL.map(|job| match job {
+            Job::Handoff => self.handoff.demand(),
+            Job::AntiEntropy => self.anti_entropy.demand(),
+            Job::Scrub => self.scrub.demand(&self.cx),
+            Job::Indexes => self.store.indexes.demand(),
+            Job::Export => self.coordinator.export_demand(&self.cx),
+            Job::DiskCheck => Demand::Idle,
+        });
+        (&mut self.cx, demands)
+    }
+
+    /// Reschedules the jobs that wait for a certain time, because their new shares may allow work earlier.
+    pub(crate) fn on_new_shares(&mut self) {
+        self.handoff.set_timer(&mut self.cx);
+        self.anti_entropy.set_timer(&mut self.cx);
     }
 
     // Steps.
@@ -82,20 +96,15 @@ impl Shard {
     }
 
     fn route(&mut self, cluster: &ClusterState, input: Input) {
-        let cx = &mut self.cx;
+        let local = &mut ShardContext { cx: &mut self.cx, cluster, store: &mut self.store };
         match input {
             Input::Client { request_id, request } => {
-                cx.open_requests += 1;
+                local.cx.open_requests += 1;
                 self.is_active |= matches!(request, ClientRequest::Get(_) | ClientRequest::Put(_));
                 self.on_client(cluster, request_id, request);
             }
-            Input::CancelWatch(request_id) => {
-                let local = &mut ShardContext { cx, cluster, store: &mut self.store };
-                self.coordinator.cancel_watch(local, request_id);
-            }
-            Input::Flush => {
-                self.coordinator.request_digests(&mut ShardContext { cx, cluster, store: &mut self.store });
-            }
+            Input::CancelWatch(request_id) => self.coordinator.cancel_watch(local, request_id),
+            Input::Flush => self.coordinator.request_digests(local),
             Input::Message { from, id, message } => self.on_message(cluster, from, id, message),
             Input::Undelivered { to, id, busy } => {
                 self.on_failed(
@@ -106,39 +115,26 @@ impl Shard {
                 );
             }
             Input::LinkProbed { peer, packets, round_trip_us } => {
-                let local = &mut ShardContext { cx, cluster, store: &mut self.store };
                 self.coordinator.on_link_probed(local, peer, packets, round_trip_us);
             }
-            Input::PeerSilent { peer, packets } => {
-                let local = &mut ShardContext { cx, cluster, store: &mut self.store };
-                self.coordinator.on_peer_silent(local, peer, packets);
-            }
-            Input::Loaded { load, result } => self.store.on_loaded(cx, load, result),
-            Input::Scanned { scan, result } => self.store.on_scanned(cx, scan, result),
-            Input::IndexRead { read, result } => self.context(cluster).on_index_read(read, result),
-            Input::Candidate(candidate) => {
-                self.coordinator
-                    .read_candidate(&mut ShardContext { cx, cluster, store: &mut self.store }, *candidate);
-            }
-            Input::Verdict(verdict) => {
-                self.coordinator
-                    .on_verdict(&mut ShardContext { cx, cluster, store: &mut self.store }, *verdict);
-            }
-            Input::ScriptsFinished(result) => {
-                let local = &mut ShardContext { cx, cluster, store: &mut self.store };
-                self.coordinator.on_scripts_finished(local, *result);
-            }
+            Input::PeerSilent { peer, packets } => self.coordinator.on_peer_silent(local, peer, packets),
+            Input::Loaded { load, result } => local.store.on_loaded(local.cx, load, result),
+            Input::Scanned { scan, result } => local.store.on_scanned(local.cx, scan, result),
+            Input::IndexRead { read, result } => local.on_index_read(read, result),
+            Input::Candidate(candidate) => self.coordinator.read_candidate(local, *candidate),
+            Input::Verdict(verdict) => self.coordinator.on_verdict(local, *verdict),
+            Input::ScriptsFinished(result) => self.coordinator.on_scripts_finished(local, *result),
             Input::Committed { written, synced, log } => {
                 cluster.rollback_detector.on_synced(log);
-                self.store.on_committed(cx, written, synced);
+                local.store.on_committed(local.cx, written, synced);
             }
-            Input::CommitFailed => cx.out.push(Effect::Fatal("a commit failed")),
+            Input::CommitFailed => local.cx.out.push(Effect::Fatal("a commit failed")),
             Input::Timer => {
                 // Whatever a request leaves behind remains at least until the next timer.
                 if cfg!(debug_assertions) {
-                    self.coordinator.assert_invariants(cx);
+                    self.coordinator.assert_invariants(local.cx);
                 }
-                let due = cx.timers.take_due(cx.now.monotonic);
+                let due = local.cx.timers.take_due(local.cx.now.monotonic);
                 for timer in due {
                     self.on_timer(cluster, timer);
                 }
@@ -149,9 +145,10 @@ impl Shard {
             | Input::DiskPressure(_)
             | Input::GcUrgency(_)
             | Input::HostStatus(_)
+            | Input::FilesChecked { .. }
             | Input::SpareMemory { .. }
             | Input::Stop
-            | Input::ShardEvent(_) => cx.defer_to_global(input),
+            | Input::ShardEvent(_) => local.cx.defer_to_global(input),
         }
     }
 

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use gramme_api::{
-    BucketProperties, ClusterStatus, DEFAULT_TYPE, ExchangeProgress, HintBacklog, HostStatus, NodeStatus,
-    ScrubProgress, leaf_bits,
+    BackgroundStatus, BucketProperties, ClusterStatus, DEFAULT_TYPE, ExchangeProgress, HintBacklog,
+    HostStatus, Job, NodeStatus, ScrubProgress, leaf_bits,
 };
 use gramme_coordinator::coordinator_shares;
 use gramme_gossip::MemberState;
@@ -114,7 +114,7 @@ impl GlobalStep<'_> {
             is_paused: cluster.peers.transfer_pause.1,
             leaves: 1 << leaf_bits(layout),
             recovering: self.totals().recovering,
-            background: (cx.throttle.rate(), cx.throttle.max_rate()),
+            background: self.background_status(),
             last_backup_ms: cluster.buckets.last_backup_ms(),
             backup_max_age_secs: cluster.buckets.backup_max_age_secs(),
             backup_locations: cluster.buckets.backup_locations(),
@@ -132,6 +132,13 @@ impl GlobalStep<'_> {
             indexes: self.index_statuses(&nodes),
             nodes,
         }
+    }
+
+    fn background_status(&self) -> BackgroundStatus {
+        let throttle = &self.shard.cx.budget.throttle;
+        let shares = Job::ALL.map(|job| (job, self.shards().map(|shard| shard.cx.budget.share(job)).sum()));
+        let shares = shares.into_iter().filter(|(_, share)| *share > 0).collect();
+        BackgroundStatus { rate: throttle.rate(), max_rate: throttle.max_rate(), shares }
     }
 
     /// Returns the unreachable or degraded members that are blocking tombstone GC.

@@ -5,6 +5,7 @@ mod index;
 mod list;
 mod serve;
 mod shard_context;
+mod space_filter;
 mod store;
 
 pub use index::{Build, ShardIndexes};
@@ -14,6 +15,6 @@ pub use serve::{
 pub use shard_context::{ShardContext, empty_header, repair_durability, request_header, to_replica_error};
 pub use store::{
     BOOT, ChangeMarker, DATA_LOSS, DataLossState, HINTS, HintTotals, Ineligible, MAX_EPOCHS_PER_RUN,
-    NewEpoch, OwnerReport, Partition, RecoveredState, RemainingRows, Role, ShardStore, load_hint_totals,
-    load_retired_actors,
+    NewEpoch, OwnerReport, Partition, RecoveredState, RemainingRows, Role, ShardStore, StoreCounts,
+    load_hint_totals, load_retired_actors,
 };

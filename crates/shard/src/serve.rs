@@ -14,15 +14,18 @@ use gramme_step::{
 use gramme_vclock::Actor;
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{
-    CompareRange, CompareRangeReply, ComparedKey, DrainReply, Durability, Hint, HintReply, KeyRange,
-    Priority, RangeDigest, RangeRows, Read, ReadDigests, ReadDigestsReply, ReadReply, ReadReplyExtras,
-    Repair, ReplicaStatus, ReplyHeader, RequestHeader, RetireActors, RetireActorsReply, Write, WriteReply,
+    CompareRange, CompareRangeReply, ComparedKey, DiskPressure, DrainReply, Durability, Hint, HintReply,
+    KeyRange, Priority, RangeDigest, RangeRows, Read, ReadDigests, ReadDigestsReply, ReadReply,
+    ReadReplyExtras, Repair, ReplicaStatus, ReplyHeader, RequestHeader, RetireActors, RetireActorsReply,
+    Write, WriteReply,
 };
 
+use crate::Ineligible;
 use crate::shard_context::{
     ShardContext, known_actor_epochs, repair_durability, reply_header, request_header, status_if_eligible,
     to_replica_error,
 };
+use crate::space_filter::SpaceFilter;
 use crate::store::to_range_digest;
 
 /// The maximum number of partitions whose Merkle leaves are exchanged in one request.
@@ -487,7 +490,7 @@ impl ShardContext<'_> {
 
     /// Handles a peer's request to compare its keys in a hash range with the local rows.
     pub fn on_compare_range(&mut self, from: NodeId, id: RequestId, range: CompareRange) {
-        let CompareRange { header, first, last, after, last_key, keys } = range;
+        let CompareRange { header, first, last, after, last_key, keys, disk_pressure } = range;
         let after = after.map(|key| self.cluster.map.hash_key(key));
         let partition = header.partition;
         let admitted = self.admit_partition(&header).and_then(|()| {
@@ -515,6 +518,7 @@ impl ShardContext<'_> {
             partition,
             last: ScanBound { hash: last, key: last_key },
             keys,
+            disk_pressure,
         };
         match admitted {
             Ok(()) => {
@@ -550,6 +554,7 @@ impl ShardContext<'_> {
         let mut objects = Vec::new();
         let mut bytes = 0;
         let mut last = None;
+        let mut space = SpaceFilter::new(self.pressure_for_repairs(scan.partition), scan.disk_pressure);
         for (hashed_key, stored) in
             page.rows.iter().take_while(|(hashed_key, _)| scan.last.covers(hashed_key))
         {
@@ -557,6 +562,7 @@ impl ShardContext<'_> {
             let object = stored.decode();
             is_corrupt |= object.is_err();
             let Some(object) = object.ok().filter(|object| !object.versions().is_empty()) else { continue };
+            space.add_local_row(key, &object);
             let is_needed = match theirs.get(key) {
                 None => !self.collect_if_dead(scan.reply_to.node, hashed_key, stored),
                 Some(row) if row.digest == digest_of(key, &object).0 => {
@@ -571,6 +577,11 @@ impl ShardContext<'_> {
                 }
             };
             if !is_needed {
+                continue;
+            }
+            if !space.may_send(&object, theirs.get(key).copied()) {
+                // The reply to the peer's row would include this one.
+                theirs.remove(key);
                 continue;
             }
             let is_held = |dot| theirs.get(key).is_some_and(|row| row.context.covers(dot));
@@ -588,8 +599,15 @@ impl ShardContext<'_> {
         }
         // A former owner only sends data and never requests any.
         let is_missing = |key: &Key| is_owned && through.covers(&self.cluster.map.hash_key(key.clone()));
-        let missing_keys = theirs.into_keys().filter(|key| is_missing(key)).cloned().collect();
-        ComparisonResult { objects, missing_keys, through, is_corrupt }
+        let missing = theirs.into_values().filter(|row| is_missing(&row.key) && space.may_request(row));
+        let missing_keys = missing.map(|row| row.key.clone()).collect();
+        ComparisonResult { objects, missing_keys, through, is_corrupt, lacks_space: space.has_omitted }
+    }
+
+    /// Returns the disk pressure by which the rows of `partition` are selected for this node. A recovery has a reserve.
+    pub fn pressure_for_repairs(&self, partition: PartitionId) -> DiskPressure {
+        let is_recovering = self.store.check_eligible(partition) == Err(Ineligible::Recovering);
+        if is_recovering { DiskPressure::Normal } else { self.cx.disk_pressure }
     }
 
     fn respond_compare_range(
@@ -599,7 +617,7 @@ impl ShardContext<'_> {
         comparison: ComparisonResult,
     ) {
         let header = reply_header(self.cluster, self.store, scan.partition, status);
-        let ComparisonResult { objects, missing_keys, through, is_corrupt } = comparison;
+        let ComparisonResult { objects, missing_keys, through, is_corrupt, lacks_space } = comparison;
         let reply = CompareRangeReply {
             header,
             objects,
@@ -607,6 +625,7 @@ impl ShardContext<'_> {
             through: through.hash,
             last_key: through.key,
             is_corrupt,
+            lacks_space,
         };
         self.cx.respond(scan.reply_to, PeerMessage::CompareRangeReply(reply));
     }
@@ -620,6 +639,7 @@ struct ComparisonResult {
     missing_keys: Vec<Key>,
     through: ScanBound,
     is_corrupt: bool,
+    lacks_space: bool,
 }
 
 /// Returns the digest of a stored row's versions, or `None` if it has no versions.

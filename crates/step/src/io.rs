@@ -142,6 +142,8 @@ pub enum Input {
     HostStatus(HostStatus),
     /// The memory that the object caches may use in addition to their limit has changed.
     SpareMemory { bytes: u64 },
+    /// A check of the store's files has read this many more bytes.
+    FilesChecked { bytes: u64 },
     /// The process is about to exit, and hands over the keys that it coordinates. It still serves requests.
     Stop,
     /// A notification that the wakeup time requested by the replica state machine has been reached.

@@ -1,6 +1,7 @@
 #![doc = include_str!("../README.md")]
 #![forbid(unsafe_code)]
 
+mod budget;
 mod commit_tracker;
 mod config;
 mod hybrid_clock;
@@ -12,9 +13,9 @@ mod ops;
 mod space_use;
 mod step_context;
 mod table;
-mod throttle;
 mod timers;
 
+pub use budget::{Budget, Cost, Demand, Demands, divide};
 pub use commit_tracker::CommitTracker;
 pub use config::{Config, Limits};
 pub use hybrid_clock::HybridClock;
@@ -33,5 +34,4 @@ pub use ops::{
 pub use space_use::SpaceUse;
 pub use step_context::{GlobalTask, MissedWrite, StepContext, max_requests_per_shard, shard_for};
 pub use table::Table;
-pub use throttle::{REPAIR_WEIGHT, Throttled, ThrottledTasks, adapt};
 pub use timers::{Timer, Timers};

@@ -13,8 +13,8 @@ use gramme_ring::change::LayoutId;
 use gramme_ring::{NodeId, PartitionId};
 use gramme_vclock::Dot;
 use gramme_wire::peer::{
-    ComparedKey, KeyRange, ListKeys, ListedRow, Priority, Progress, RangeRows, ReadExtras, ReadReplyExtras,
-    ReplicaStatus, RequestHeader, RootsReply, StrictReply,
+    ComparedKey, DiskPressure, KeyRange, ListKeys, ListedRow, Priority, Progress, RangeRows, ReadExtras,
+    ReadReplyExtras, ReplicaStatus, RequestHeader, RootsReply, StrictReply,
 };
 use smallvec::SmallVec;
 
@@ -284,6 +284,8 @@ pub struct CompareScan {
     pub partition: PartitionId,
     pub last: ScanBound,
     pub keys: Vec<ComparedKey>,
+    /// The disk pressure of the requester.
+    pub disk_pressure: DiskPressure,
     /// The maximum number of rows to read.
     pub limit: usize,
 }

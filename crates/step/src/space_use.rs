@@ -6,6 +6,7 @@
 //! key's stored state before and after the write.
 
 use gramme_object::Object;
+use gramme_wire::peer::DiskPressure;
 
 /// The number of bytes by which a key's encoding may grow in a write that counts as adding no data.
 ///
@@ -26,6 +27,28 @@ pub enum SpaceUse {
 }
 
 impl SpaceUse {
+    /// Returns the size of the data in `object`, from which another node can [estimate](Self::estimate) the effect of a write.
+    #[must_use]
+    pub fn data_size(object: &Object) -> u64 {
+        match object.collection_bytes() {
+            _ if !object.has_value() => 0,
+            0 => 1 + value_bytes(object) as u64,
+            bytes => bytes as u64,
+        }
+    }
+
+    /// Returns the most favorable effect of a write that changes the [size](Self::data_size) of a key from `before` to `after`.
+    #[must_use]
+    pub const fn estimate(before: u64, after: u64) -> Self {
+        if after <= before / 2 {
+            Self::Frees
+        } else if before > 0 && after <= before + MAX_METADATA_GROWTH_BYTES as u64 {
+            Self::Rewrites
+        } else {
+            Self::Adds
+        }
+    }
+
     /// Returns the most favorable effect of replacing a key's stored state `old` with values of at least `after` bytes.
     #[must_use]
     pub fn at_least(old: &Object, after: usize) -> Self {
@@ -36,6 +59,17 @@ impl SpaceUse {
             Self::Rewrites
         } else {
             Self::Adds
+        }
+    }
+
+    /// Returns `true` if a node with `pressure` accepts a write with this effect.
+    #[must_use]
+    pub fn is_accepted(self, pressure: DiskPressure) -> bool {
+        match pressure {
+            DiskPressure::Normal => true,
+            DiskPressure::Low => self != Self::Adds,
+            DiskPressure::Critical => self == Self::Frees,
+            DiskPressure::Full => false,
         }
     }
 
@@ -55,11 +89,12 @@ impl SpaceUse {
 
 /// Returns `true` if `new`, whose encoding is larger than that of `old`, counts as having no more data.
 fn adds_only_metadata(old: &Object, new: &Object) -> bool {
-    // The size of a collection excludes the order that it gains as a base. It would also exclude concurrent versions.
-    let is_whole_collection = new.siblings().len() == 1 && new.collection_bytes() > 0;
+    // The size of a collection excludes the order that it gains as a base, and the members that patches replace. It would also
+    // exclude a concurrent base.
+    let has_one_base = new.siblings().iter().filter(|(_, sibling)| !sibling.is_patch()).count() == 1;
+    let is_one_collection = has_one_base && new.collection_bytes() > 0;
     let has_similar_size = value_bytes(new) <= value_bytes(old) + MAX_METADATA_GROWTH_BYTES
-        || is_whole_collection
-            && new.collection_bytes() <= old.collection_bytes() + MAX_METADATA_GROWTH_BYTES;
+        || is_one_collection && new.collection_bytes() <= old.collection_bytes() + MAX_METADATA_GROWTH_BYTES;
     if !has_similar_size {
         return false;
     }

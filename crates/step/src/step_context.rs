@@ -5,7 +5,6 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::num::NonZeroU64;
 use std::sync::Arc;
 
-use gramme_admission::AdaptiveThrottle;
 use gramme_api::{HashedKey, HostStatus, MAX_SHARDS, Response, Stats, is_within, shard_of};
 use gramme_base::{ClusterVersion, planted};
 use gramme_object::Object;
@@ -15,6 +14,7 @@ use gramme_wire::peer::{DiskPressure, Priority, ReplicaStatus};
 use rand::RngExt;
 use rand::rngs::ChaCha8Rng;
 
+use crate::budget::Budget;
 use crate::commit_tracker::CommitTracker;
 use crate::config::{Config, Limits};
 use crate::hybrid_clock::HybridClock;
@@ -61,9 +61,11 @@ pub struct StepContext {
     pub boot: u64,
     /// The [ID](gramme_wire::peer::Heartbeat::process) of this process, which a data loss does not change.
     pub process: u64,
+    /// The number of times that this process has lost data. Only the first shard counts them.
+    pub data_losses: u64,
+    /// The metrics, which no decision may read.
     pub stats: Stats,
-    /// The adaptive rate limit for background work.
-    pub throttle: AdaptiveThrottle,
+    pub budget: Budget,
     pub timers: Timers,
     pub commits: CommitTracker,
     /// The lowest version of this shard's batches: the cluster version of the layout that the node has or is storing.
@@ -159,7 +161,7 @@ impl StepContext {
     ) -> Self {
         Self {
             shard_range,
-            throttle: AdaptiveThrottle::new(config.background),
+            budget: Budget::new(config.background),
             limits: config.limits.per_shard(shard_range.depth),
             known_version: config.layout.cluster_version(),
             batch_version: config.layout.cluster_version(),
@@ -167,6 +169,7 @@ impl StepContext {
             now,
             boot,
             process,
+            data_losses: 0,
             stats: Stats::default(),
             timers: Timers::default(),
             commits: CommitTracker::default(),
@@ -380,12 +383,7 @@ impl StepContext {
     ///
     /// Before the key is loaded and the effect is known, pass [`SpaceUse::Frees`] to reject what cannot succeed.
     pub fn has_disk_space_for(&self, space_use: SpaceUse) -> bool {
-        match self.disk_pressure {
-            DiskPressure::Normal => true,
-            DiskPressure::Low => space_use != SpaceUse::Adds,
-            DiskPressure::Critical => space_use == SpaceUse::Frees,
-            DiskPressure::Full => false,
-        }
+        space_use.is_accepted(self.disk_pressure)
     }
 
     /// Submits a batch to the disk and returns its sequence number.
@@ -439,7 +437,7 @@ impl StepContext {
     pub fn on_committed(&mut self, written: BatchSeq, synced: BatchSeq) {
         let now = self.now.monotonic;
         self.commits.on_committed(written, synced, |started_at| {
-            self.throttle.record_latency(now.since(started_at));
+            self.budget.throttle.record_latency(now.since(started_at));
             self.longest_commit_us = self.longest_commit_us.max(now.since(started_at));
         });
         (self.stats.commitlog_pending_bytes, self.stats.commitlog_pending_batches) = self.commits.staged();

@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use gramme_base::ClusterVersion;
+use gramme_engine::EngineKind;
 use gramme_log::raw::{Fault, LogWriter, Position, create_private_dir};
 use gramme_merkle::Leaf;
 use gramme_ring::PartitionId;
@@ -111,6 +112,7 @@ pub struct PartitionRow {
 #[derive(Debug)]
 pub struct Store {
     shared: Arc<Shared>,
+    engine: EngineKind,
     submissions: Mutex<Submissions>,
     checkpoints: Sender<CheckpointRequest>,
     threads: Vec<JoinHandle<()>>,
@@ -214,7 +216,7 @@ impl Store {
         let kind = Identity::read(&identity_path(path), supported)?.engine;
         match kind {
             #[cfg(feature = "lsm")]
-            gramme_engine::EngineKind::Lsm => {
+            EngineKind::Lsm => {
                 let number = Manifest::read(&crate::directory::manifest_path(path))?.engine;
                 Ok(gramme_engine::verify_tables(&crate::directory::engine_path(path, number), on_read)?)
             }
@@ -241,7 +243,7 @@ impl Store {
         let kind = Identity::read(&identity_path(path), supported)?.engine;
         match kind {
             #[cfg(feature = "lsm")]
-            gramme_engine::EngineKind::Lsm => {
+            EngineKind::Lsm => {
                 let number = Manifest::read(&crate::directory::manifest_path(path))?.engine;
                 let ids =
                     gramme_engine::suspect_tables(&crate::directory::engine_path(path, number), on_read)?;
@@ -306,6 +308,7 @@ impl Store {
     fn start(shared: Shared, identity: Identity, log: LogWriter) -> Result<Self, OpenError> {
         let path = shared.directory.path().to_owned();
         let next = shared.buffer().sequence + 1;
+        let engine = identity.engine;
         let shared = Arc::new(shared);
         shared.replay_bytes.store(log.total_bytes(), Ordering::Relaxed);
         let (commands, command_queue) = mpsc::channel();
@@ -331,7 +334,7 @@ impl Store {
             spawn("checkpoint", Box::new(move || checkpointer.run(&checkpoint_queue)))?,
         ];
         let submissions = Mutex::new(Submissions { next, commands });
-        Ok(Self { shared, submissions, checkpoints, threads })
+        Ok(Self { shared, engine, submissions, checkpoints, threads })
     }
 
     /// Submits a write batch and returns its sequence number.
@@ -557,10 +560,16 @@ impl Store {
         self.shared.stored_bytes.store(bytes, Ordering::Relaxed);
     }
 
-    /// Returns the name of the current engine.
+    /// Returns the number of errors that the device has reported since the store was opened.
     #[must_use]
-    pub fn engine(&self) -> &'static str {
-        self.shared.engine().name()
+    pub fn disk_errors(&self) -> u64 {
+        read(&self.shared.counters.disk_errors)
+    }
+
+    /// Returns the kind of the store's engine.
+    #[must_use]
+    pub const fn engine(&self) -> EngineKind {
+        self.engine
     }
 
     /// Returns a snapshot of the store's metrics.
@@ -615,7 +624,7 @@ mod tests {
     use crate::batch::{BatchOp, WriteBatch};
     use crate::events::CommitEvent;
     use crate::rows;
-    use gramme_engine::{EngineKind, EngineOp};
+    use gramme_engine::EngineOp;
 
     const PARTITION: PartitionId = PartitionId { prefix: 1, depth: 2 };
 

@@ -696,7 +696,7 @@ fn open_rejects_other_leaf_bits_or_engine() {
         }
         fixture.options.engine = None;
         fixture.reopen();
-        assert_eq!(fixture.store().engine(), engine.name());
+        assert_eq!(fixture.store().engine(), engine);
         fixture.check();
     });
 }

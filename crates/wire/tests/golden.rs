@@ -440,14 +440,16 @@ fn peer_messages() -> Vec<PeerMessage> {
         }),
         PeerMessage::ReadDigestsReply(ReadDigestsReply { offset: 3, digests: vec![Some(6), None] }),
         PeerMessage::CompareRange(CompareRange {
+            disk_pressure: gramme_wire::peer::DiskPressure::Normal,
             after: Some(key()),
             last_key: Some(key()),
             header: header(),
             first: 1,
             last: 2,
-            keys: vec![ComparedKey { key: key(), digest: 3, context: context() }],
+            keys: vec![ComparedKey { data_size: 0, key: key(), digest: 3, context: context() }],
         }),
         PeerMessage::CompareRangeReply(CompareRangeReply {
+            lacks_space: false,
             last_key: Some(key()),
             header: reply(ReplicaStatus::DoneSynced),
             objects: vec![(key(), b"o".to_vec().into())],
@@ -859,6 +861,11 @@ fn second_version_messages() -> Vec<PeerMessage> {
                 let Ok(output) = &mut reply.outcome else { continue };
                 output.flow = gramme_object::Flow::InAndOut;
             }
+            PeerMessage::CompareRange(range) => {
+                range.disk_pressure = gramme_wire::peer::DiskPressure::Low;
+                range.keys[0].data_size = 11;
+            }
+            PeerMessage::CompareRangeReply(reply) => reply.lacks_space = true,
             PeerMessage::CountSubscribers(query) => query.counts_receivers = true,
             PeerMessage::ReadDigests(request) => request.ordered_keys = vec![None, Some(key())],
             PeerMessage::Read(Read { extras: Some(extras), .. }) => extras.is_ordered = true,

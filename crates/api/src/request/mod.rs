@@ -25,8 +25,8 @@ pub use ring::{
     DataLossReport, PlanChange, PlanCommand, PlanError, PlanNode, PlanView, TransferNode, TransfersView,
 };
 pub use status::{
-    ClusterStatus, ClusterTime, ExchangeProgress, HintBacklog, HostStatus, NodeStatus, RecoveringPartition,
-    ScrubProgress,
+    BackgroundStatus, ClusterStatus, ClusterTime, ExchangeProgress, HintBacklog, HostStatus, NodeStatus,
+    RecoveringPartition, ScrubProgress,
 };
 pub use watch::{ClientWatch, MAX_WAIT_MS};
 

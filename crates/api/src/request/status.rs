@@ -70,8 +70,7 @@ pub struct ClusterStatus {
     pub leaves: u32,
     /// The number of this node's partitions that are recovering from data loss.
     pub recovering: u64,
-    /// The current and maximum rate limit for background work, in bytes per second.
-    pub background: (u64, u64),
+    pub background: BackgroundStatus,
     /// The Unix time at which the last complete backup started, in milliseconds.
     pub last_backup_ms: Option<u64>,
     /// The age from which the last backup is overdue, in seconds.
@@ -296,6 +295,15 @@ impl HintBacklog {
         self.summary.add(other.summary);
         Self { summary: self.summary, bytes: self.bytes + other.bytes }
     }
+}
+
+/// The rate limit for a node's background work, in bytes per second.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct BackgroundStatus {
+    pub rate: u64,
+    pub max_rate: u64,
+    /// The part of `rate` that each busy job has.
+    pub shares: Vec<(crate::Job, u64)>,
 }
 
 /// Process-level and machine-level health of a node, for status reports.

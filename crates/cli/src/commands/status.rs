@@ -10,7 +10,7 @@ use gramme_admin::health_check::{CheckCode, Severity};
 use gramme_admin::names::NodeNames;
 use gramme_admin::plan::format_size;
 use gramme_admin::sanitize::printable_name;
-use gramme_admin::status::StatusResponse;
+use gramme_admin::status::{BackgroundRate, StatusResponse};
 use gramme_config::exit::{UNHEALTHY, exit_error, is_unavailable};
 use gramme_config::time::format_duration;
 
@@ -147,6 +147,17 @@ fn member_table(status: &StatusResponse) -> Table {
     table
 }
 
+/// Formats how the node that has responded divides its rate limit, if it has any background work.
+fn render_background(background: &BackgroundRate) -> String {
+    let mib = |bytes: u64| bytes as f64 / f64::from(1 << 20);
+    let shares: Vec<_> =
+        background.shares.iter().map(|(job, share)| format!("{job} {:.1}", mib(*share))).collect();
+    match shares.is_empty() {
+        true => String::new(),
+        false => format!("\nbackground work at this node may use, in MiB/s: {}\n", shares.join(", ")),
+    }
+}
+
 fn render(status: &StatusResponse) -> String {
     let mut health = if status.healthy {
         format!(
@@ -165,6 +176,7 @@ fn render(status: &StatusResponse) -> String {
             Severity::Info => notes += &format!("\n{check}\n"),
         }
     }
+    notes += &render_background(&status.background);
     let backup = status
         .last_backup
         .map(|_| format!("\n{}\n", status.describe_last_backups().join("\n")))

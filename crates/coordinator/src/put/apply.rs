@@ -15,7 +15,7 @@ use gramme_ring::{NodeId, PartitionId};
 use gramme_shard::{ShardContext, ShardStore};
 use gramme_step::StepContext;
 use gramme_vclock::{Actor, Dot};
-use gramme_wire::peer::{DiskPressure, LockedStep, PutOrder, PutOutput};
+use gramme_wire::peer::{LockedStep, PutOrder, PutOutput};
 
 use super::{CompleteReads, Draft, Execution, PutParams, ScriptOutcome, execute};
 use crate::lock::{LOCK_LOST, PrivateCopy, copy_timestamp};
@@ -108,30 +108,22 @@ pub(super) fn lacks_memory(
         && (cached.object.collection_bytes() == 0 || memory.is_full(max_bytes / 2))
 }
 
-/// Returns the conditions for a patch, or `None` if an owner is low on disk space.
-///
-/// Such an owner accepts only writes that add no data, and a patch that removes a member is larger than none.
+/// Returns the conditions for a patch.
 fn patch_policy(
     cx: &StepContext,
     cluster: &ClusterState,
     hashed_key: &HashedKey,
     object: &Object,
-) -> Option<PatchPolicy> {
-    let pressures = cluster
-        .map
-        .all_owners(hashed_key.partition)
-        .filter_map(|owner| Some(cluster.peers.recent_heartbeat(owner, cx.now.monotonic)?.disk_pressure));
-    pressures.chain([cx.disk_pressure]).all(|pressure| pressure == DiskPressure::Normal).then(|| {
-        let local_id = cx.local_id();
-        let mut writers = object.active_writers(cluster.clock.now_ms(cx.now)).into_iter().map(NodeId);
-        PatchPolicy {
-            min_base_bytes: cx.limits.patch_base_bytes,
-            absorb_percent: cx.limits.absorb_percent,
-            max_total_bytes: limits::max_layer_bytes(cx.limits.collection_bytes),
-            leads: !writers
-                .any(|node| node != local_id && is_preferred_owner(cluster, local_id, node, hashed_key)),
-        }
-    })
+) -> PatchPolicy {
+    let local_id = cx.local_id();
+    let mut writers = object.active_writers(cluster.clock.now_ms(cx.now)).into_iter().map(NodeId);
+    PatchPolicy {
+        min_base_bytes: cx.limits.patch_base_bytes,
+        absorb_percent: cx.limits.absorb_percent,
+        max_total_bytes: limits::max_layer_bytes(cx.limits.collection_bytes),
+        leads: !writers
+            .any(|node| node != local_id && is_preferred_owner(cluster, local_id, node, hashed_key)),
+    }
 }
 
 /// Returns the `stored` object merged with the result of the put's read, and the number of owners that are known to store
@@ -406,7 +398,6 @@ fn command_context(
         max_collection_bytes: cx.limits.collection_bytes,
         max_string_bytes: cx.limits.string_bytes,
         patches: (object.collection_bytes() >= cx.limits.patch_base_bytes)
-            .then(|| patch_policy(cx, cluster, hashed_key, object))
-            .flatten(),
+            .then(|| patch_policy(cx, cluster, hashed_key, object)),
     }
 }

@@ -16,7 +16,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use gramme_api::HashedKey;
+use gramme_api::{HashedKey, Job};
 use gramme_base::TokenBucket;
 use gramme_cluster::ClusterState;
 use gramme_gossip::MemberState;
@@ -127,17 +127,18 @@ impl CatchUp {
         backlog.writes += 1;
         backlog.last_missed_at = local.cx.now.monotonic;
         local.cx.stats.catch_up_writes_over_limit += u64::from(!backlog.keys.insert(hashed_key));
-        self.limit_memory(local.cx);
+        self.limit_memory(local);
     }
 
     /// Keeps the backlogs within half of the object cache's memory, and reports how much of it they use.
-    fn limit_memory(&mut self, cx: &mut StepContext) {
-        while self.bytes() > cx.cache_memory_bytes() / 2
+    fn limit_memory(&mut self, local: &mut ShardContext<'_>) {
+        while self.bytes() > local.cx.cache_memory_bytes() / 2
             && let Some(largest) = self.backlogs.values_mut().max_by_key(|backlog| backlog.keys.bytes())
         {
             largest.keys.give_up_last_slice();
         }
-        cx.stats.catch_up_memory_bytes = self.bytes();
+        local.store.missed_keys_bytes = self.bytes();
+        local.cx.stats.catch_up_memory_bytes = self.bytes();
     }
 
     fn bytes(&self) -> u64 {
@@ -169,9 +170,9 @@ impl CatchUp {
     }
 
     /// Starts, continues and ends the deliveries.
-    pub(super) fn drive(&mut self, local: &mut ShardContext<'_>, token_bucket: &TokenBucket) {
-        self.backlogs.retain(|peer, backlog| backlog.drive(local, *peer, token_bucket));
-        self.limit_memory(local.cx);
+    pub(super) fn drive(&mut self, local: &mut ShardContext<'_>) {
+        self.backlogs.retain(|peer, backlog| backlog.drive(local, *peer));
+        self.limit_memory(local);
     }
 
     /// Queues the rows of the read `number` for sending.
@@ -201,7 +202,7 @@ impl CatchUp {
     /// Handles the end of the request `id`. Returns `false` if it is not a repair of a delivery.
     pub(super) fn on_outcome(
         &mut self,
-        cx: &mut StepContext,
+        local: &mut ShardContext<'_>,
         peer: NodeId,
         id: RequestId,
         failure: Option<ReplicaError>,
@@ -217,13 +218,14 @@ impl CatchUp {
         match failure {
             // The peer stored the row, whether or not its replica is quorum-eligible.
             None | Some(ReplicaError::Recovering | ReplicaError::Unverified) => {
-                cx.stats.catch_up_keys_delivered += 1;
-                delivery.progress_at = cx.now.monotonic;
+                let now = local.cx.now.monotonic;
+                local.cx.stats.catch_up_keys_delivered += 1;
+                delivery.progress_at = now;
                 delivery.newest_answered = delivery.newest_answered.max(Some(id));
                 // The next silence needs a probe before it ends the delivery.
                 delivery.probe_after_us = delivery.probe_after_us.min(RESPONSE_TIMEOUT_US / 2);
-                delivery.pace.advance(cx, row.hashed_key.hash, delivery.round_trip_us);
-                delivery.adapt_window(cx.now.monotonic.since(sent_at));
+                delivery.pace.advance(local, row.hashed_key.hash, delivery.round_trip_us);
+                delivery.adapt_window(now.since(sent_at));
             }
             // These errors may affect only this key or its partition.
             Some(
@@ -250,10 +252,10 @@ impl CatchUp {
     }
 
     /// Returns the time of the next tick, or of the next read that waits for the rate limit.
-    pub(super) fn next_timer(&self, token_bucket: &TokenBucket) -> Option<Instant> {
+    pub(super) fn next_timer(&self, balance: &TokenBucket) -> Option<Instant> {
         let due = self.backlogs.values().filter_map(|backlog| match &backlog.stage {
             Stage::Delivering(delivery) if delivery.needs_page() && delivery.reads.is_empty() => {
-                Some(delivery.next_tick_at.min(Instant(token_bucket.ready_at())))
+                Some(delivery.next_tick_at.min(Instant(balance.ready_at())))
             }
             Stage::Delivering(delivery) => Some(delivery.next_tick_at),
             Stage::Slow | Stage::Outage | Stage::Congested => None,
@@ -284,7 +286,7 @@ impl Backlog {
     }
 
     /// Starts or continues the delivery if the peer has returned. Returns `false` if the backlog is no longer needed.
-    fn drive(&mut self, local: &mut ShardContext<'_>, peer: NodeId, token_bucket: &TokenBucket) -> bool {
+    fn drive(&mut self, local: &mut ShardContext<'_>, peer: NodeId) -> bool {
         let now = local.cx.now.monotonic;
         if !is_alive(local.cluster, peer) {
             self.suspend();
@@ -333,10 +335,11 @@ impl Backlog {
             }
         }
         delivery.send_rows(local, peer);
+        let balance = local.cx.balance(Job::AntiEntropy);
         // As in an exchange, each read in flight reserves the tokens for a full page.
         while delivery.needs_page()
-            && token_bucket.has_tokens()
-            && token_bucket.available() >= (delivery.reads.len() * MAX_REPLY_BYTES) as u64
+            && balance.has_tokens()
+            && balance.available() >= (delivery.reads.len() * MAX_REPLY_BYTES) as u64
         {
             delivery.read_page(local, peer);
         }

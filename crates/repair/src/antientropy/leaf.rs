@@ -143,7 +143,7 @@ impl LeafComparison {
         self.through = ScanBound { hash: reply.through, key: reply.last_key.clone() };
         self.adapt_row_limit();
         // The peer may hold acknowledged writes that it cannot read and that this node lacks.
-        self.is_complete &= !reply.is_corrupt;
+        self.is_complete &= !reply.is_corrupt && !reply.lacks_space;
         let bytes = reply.objects.iter().map(|(_, stored)| stored.len() as u64).sum::<u64>();
         self.bytes += bytes;
         self.received_bytes += bytes;
@@ -272,7 +272,10 @@ impl LeafComparison {
 }
 
 /// Summarizes a local row for a peer. Returns `None` if it has no versions or cannot be decoded.
-pub(super) fn compared_key((hashed_key, stored): &(HashedKey, StoredObject)) -> Option<ComparedKey> {
+pub(super) fn compared_key(
+    (hashed_key, stored): &(HashedKey, StoredObject),
+    has_size: bool,
+) -> Option<ComparedKey> {
     let object = stored.decode().ok().filter(|object| !object.versions().is_empty())?;
     let key = hashed_key.key.clone();
     // The peer must not withhold a purged layer, which looks like any tombstone if it had no expiry of its own.
@@ -280,7 +283,8 @@ pub(super) fn compared_key((hashed_key, stored): &(HashedKey, StoredObject)) -> 
         object.versions().len() > 1 && key.is_crdt() && object.versions().values().any(Sibling::is_tombstone);
     let context =
         if object.is_restorable(&key) || may_lack_layer { Context::new() } else { object.context().clone() };
-    Some(ComparedKey { digest: digest_of(&key, &object).0, context, key })
+    let data_size = if has_size { SpaceUse::data_size(&object) } else { 0 };
+    Some(ComparedKey { digest: digest_of(&key, &object).0, context, key, data_size })
 }
 
 /// Returns `true` if merging `ours` into the encoded object `theirs` changes nothing.

@@ -36,8 +36,8 @@ mod transfer;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use gramme_api::{RecoveringPartition, ScanBound, leaf_bits};
-use gramme_base::{TokenBucket, debug_panic};
+use gramme_api::{Job, RecoveringPartition, ScanBound, leaf_bits};
+use gramme_base::{ClusterVersion, debug_panic};
 use gramme_cluster::ClusterState;
 use gramme_gossip::MemberState;
 use gramme_object::IncomingObject;
@@ -46,13 +46,13 @@ use gramme_ring::change::LayoutId;
 use gramme_ring::{NodeId, PartitionId};
 use gramme_shard::{ShardContext, ShardStore, request_header, through, to_replica_error};
 use gramme_step::{
-    Instant, LoadFailed, MissedWrite, ReplyTo, RequestId, ScanPage, StepContext, Throttled, Timer,
+    Cost, Demand, Instant, LoadFailed, MissedWrite, ReplyTo, RequestId, ScanPage, StepContext, Timer,
     WriteWaiter,
 };
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{
-    CompareRange, CompareRangeReply, Drain, LeavesReply, PartitionLeaves, RangeDigest, ReplicaStatus,
-    RetireActorsReply, Roots, RootsReply, WriteReply,
+    CompareRange, CompareRangeReply, DiskPressure, Drain, LeavesReply, PartitionLeaves, RangeDigest,
+    ReplicaStatus, RetireActorsReply, Roots, RootsReply, WriteReply,
 };
 
 use catch_up::CatchUp;
@@ -68,9 +68,6 @@ use recovery::RecoveryProgress;
 use retirement::ActorRetirement;
 use transfer::{PartitionTransfers, is_new_owner};
 
-/// The rate limit for all anti-entropy exchanges until the background throttle sets one, in bytes per second. It is the
-/// lowest that an operator can choose.
-const INITIAL_BYTES_PER_SECOND: u64 = 1 << 20;
 /// The minimum interval between exchanges triggered by replica recovery or tombstone GC, in microseconds.
 const MIN_TRIGGER_INTERVAL_US: u64 = 5_000_000;
 /// The maximum number of differing Merkle leaves whose digests an anti-entropy exchange records, to detect
@@ -78,15 +75,12 @@ const MIN_TRIGGER_INTERVAL_US: u64 = 5_000_000;
 const MAX_RECORDED_DIGESTS: usize = 4_096;
 /// The size that anti-entropy statistics count for one Merkle digest and its partition or leaf ID, in bytes.
 const DIGEST_ENTRY_BYTES: u64 = 28;
-/// The size with which a smaller missed row counts toward the rate limit, in bytes. Each needs a seek on both nodes.
-const MIN_CATCH_UP_ROW_BYTES: u64 = 8 << 10;
 /// The maximum number of partitions that are fully synced in one exchange.
 const MAX_FULL_SYNCS_PER_EXCHANGE: usize = 1_024;
 
 /// The anti-entropy state of one shard, which schedules and runs exchanges with peers.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct AntiEntropy {
-    token_bucket: TokenBucket,
     /// The anti-entropy schedule and current exchange of each reachable peer.
     peers: BTreeMap<NodeId, PeerSchedule>,
     /// The pauses of the unreachable peers, so that a reconnect does not reset their limit.
@@ -104,37 +98,14 @@ pub struct AntiEntropy {
     timer: Option<Instant>,
 }
 
-impl Throttled for AntiEntropy {
-    fn is_busy(&self) -> bool {
-        self.peers.values().any(|peer| peer.exchange.is_some()) || self.catch_up.is_delivering()
-    }
-
-    fn set_rate(&mut self, cx: &mut StepContext, bytes_per_second: u64) {
-        self.token_bucket.set_rate(cx.now.monotonic.0, bytes_per_second);
-        // The new rate may allow the next step earlier.
-        self.set_timer(cx);
-    }
-}
-
-impl Default for AntiEntropy {
-    fn default() -> Self {
-        Self {
-            token_bucket: TokenBucket::new(INITIAL_BYTES_PER_SECOND),
-            peers: BTreeMap::new(),
-            saved_pauses: BTreeMap::new(),
-            lag: LagTracker::default(),
-            catch_up: CatchUp::default(),
-            next_notice_at: Instant(0),
-            recovery: RecoveryProgress::default(),
-            retirement: ActorRetirement::default(),
-            transfers: PartitionTransfers::default(),
-            next_trigger: Instant(0),
-            timer: None,
-        }
-    }
-}
-
 impl AntiEntropy {
+    /// Returns how much of the rate limit the exchanges and the missed keys need.
+    pub fn demand(&self) -> Demand {
+        let is_busy =
+            self.peers.values().any(|peer| peer.exchange.is_some()) || self.catch_up.is_delivering();
+        if is_busy { Demand::High } else { Demand::Idle }
+    }
+
     /// Returns the recovering partitions, with details of the data that they may have lost.
     pub fn recovering_partitions(&self, local: &ShardContext<'_>) -> Vec<RecoveringPartition> {
         self.recovery.recovering_partitions(local)
@@ -242,7 +213,7 @@ impl AntiEntropy {
     pub fn on_heartbeat(&mut self, local: &mut ShardContext<'_>) {
         // A suspect peer can return without a new connection.
         self.drive_catch_up(local);
-        if local.cx.stats.partitions_recovering > 0 {
+        if local.store.counts().recovering > 0 {
             self.recovery.finish_recovery(local);
         } else if gc_partitions(local).next().is_none()
             && self.peers.values().all(|peer| peer.reports.incomplete.is_empty())
@@ -287,7 +258,7 @@ impl AntiEntropy {
         id: RequestId,
         failure: ReplicaError,
     ) {
-        if self.catch_up.on_outcome(local.cx, to, id, Some(failure), &[]) {
+        if self.catch_up.on_outcome(local, to, id, Some(failure), &[]) {
             return self.drive_catch_up(local);
         }
         let exchange = self.peers.get(&to).and_then(|peer| peer.exchange.as_ref());
@@ -323,8 +294,8 @@ impl AntiEntropy {
         result: Result<ScanPage, LoadFailed>,
     ) {
         let rows = result.iter().flat_map(|page| &page.rows);
-        let costs = rows.map(|(_, stored)| MIN_CATCH_UP_ROW_BYTES.max(stored.len() as u64));
-        charge(&mut self.token_bucket, local.cx, costs.sum());
+        let costs = rows.map(|(_, stored)| Cost::of_seek(stored.len() as u64));
+        local.cx.charge(Job::AntiEntropy, costs.sum());
         self.catch_up.on_page(local.cx, peer, number, result);
         self.drive_catch_up(local);
     }
@@ -340,7 +311,7 @@ impl AntiEntropy {
                 send_notice(local.cx, *peer, node);
             }
         }
-        if local.cx.stats.partitions_recovering > 0 {
+        if local.store.counts().recovering > 0 {
             return;
         }
         let limit_us = pause_limit_us(local);
@@ -352,7 +323,7 @@ impl AntiEntropy {
     }
 
     fn drive_catch_up(&mut self, local: &mut ShardContext<'_>) {
-        self.catch_up.drive(local, &self.token_bucket);
+        self.catch_up.drive(local);
         self.set_timer(local.cx);
     }
 
@@ -449,7 +420,7 @@ impl AntiEntropy {
         partitions.end_roots_request();
         // An exchange that ends here never waits for the rate limit, so its debt could starve the others.
         if !partitions.queue().is_empty() {
-            charge(&mut self.token_bucket, local.cx, bytes);
+            local.cx.charge(Job::AntiEntropy, Cost::of_bytes(bytes));
         }
         if has_skipped {
             exchange.has_unrepaired = true;
@@ -485,7 +456,7 @@ impl AntiEntropy {
             let bits = leaf_bits(local.cluster.map.layout());
             let bytes = DIGEST_ENTRY_BYTES * theirs.len() as u64;
             local.cx.stats.anti_entropy_compared_bytes += bytes;
-            charge(&mut self.token_bucket, local.cx, bytes);
+            local.cx.charge(Job::AntiEntropy, Cost::of_bytes(bytes));
             let leaves = differing(&ours, theirs).into_iter().filter(|leaf| *leaf >> bits == 0);
             let leaves =
                 leaves.map(|leaf| (leaf, leaf_digest(&ours, leaf), leaf_digest(theirs, leaf))).collect();
@@ -520,7 +491,6 @@ impl AntiEntropy {
     /// Starts as many Merkle leaf comparisons as the rate and concurrency limits allow, and finishes the
     /// completed anti-entropy exchanges.
     fn drive(&mut self, local: &mut ShardContext<'_>) {
-        self.token_bucket.refill(local.cx.now.monotonic.0);
         let running = self.peers.iter().filter(|(_, peer)| peer.exchange.is_some());
         for id in running.map(|(id, _)| *id).collect::<Vec<_>>() {
             self.start_requests(local, id);
@@ -550,8 +520,9 @@ impl AntiEntropy {
         let Some(exchange) = schedule.and_then(|peer| peer.exchange.as_mut()) else {
             return;
         };
-        exchange.start_pages(local, peer, &self.token_bucket);
-        if exchange.needs_leaves() && self.token_bucket.has_tokens() {
+        let balance = local.cx.balance(Job::AntiEntropy);
+        exchange.start_pages(local, peer, &balance);
+        if exchange.needs_leaves() && balance.has_tokens() {
             let active = self.active_partitions_except(local.cluster, peer);
             if let Some(exchange) = self.exchange_with(peer) {
                 exchange.request_leaves(local, peer, &active);
@@ -585,9 +556,11 @@ impl AntiEntropy {
         self.transfers.on_full_sync(local, &completed);
     }
 
-    fn set_timer(&mut self, cx: &mut StepContext) {
-        let due = self.peers.values().filter_map(|peer| peer.next_timer(&self.token_bucket));
-        let due = due.chain(self.catch_up.next_timer(&self.token_bucket)).min();
+    /// Sets the timer for the next timeout, or for the next work that is due and within the rate limit.
+    pub fn set_timer(&mut self, cx: &mut StepContext) {
+        let balance = cx.balance(Job::AntiEntropy);
+        let due = self.peers.values().filter_map(|peer| peer.next_timer(&balance));
+        let due = due.chain(self.catch_up.next_timer(&balance)).min();
         cx.timers.set_if_earlier(&mut self.timer, due, Timer::AntiEntropy);
     }
 
@@ -614,7 +587,15 @@ impl AntiEntropy {
         let bytes = page.rows.iter().map(|(_, stored)| stored.len() as u64).sum::<u64>();
         local.cx.stats.anti_entropy_compared_bytes += bytes;
         comparison.rows = page.rows;
-        let keys = comparison.rows.iter().filter_map(compared_key).collect();
+        let is_upgraded = local.cluster.map.layout().cluster_version() >= ClusterVersion::SECOND;
+        let disk_pressure = if is_upgraded {
+            local.pressure_for_repairs(comparison.range.partition)
+        } else {
+            DiskPressure::Normal
+        };
+        let has_sizes =
+            disk_pressure != DiskPressure::Normal || is_upgraded && local.cluster.peers.is_low_on_space(peer);
+        let keys = comparison.rows.iter().filter_map(|row| compared_key(row, has_sizes)).collect();
         let id = local.cx.next_request_id();
         row_requests.insert(id, RowRequest::Compare { number });
         let range = CompareRange {
@@ -624,10 +605,11 @@ impl AntiEntropy {
             after: comparison.after.clone(),
             last_key,
             keys,
+            disk_pressure,
         };
         local.cx.send(peer, id, RESPONSE_TIMEOUT_US, PeerMessage::CompareRange(range));
         // Charge now, because the rows have been read even if the peer never compares them.
-        charge(&mut self.token_bucket, local.cx, bytes);
+        local.cx.charge(Job::AntiEntropy, Cost::of_bytes(bytes));
     }
 
     /// Handles a peer's anti-entropy comparison of one page of keys: merges the objects that it sent, and
@@ -667,8 +649,11 @@ impl AntiEntropy {
         }
         let bytes = std::mem::take(&mut comparison.bytes);
         comparison.deadline = Some(local.cx.now.monotonic + RESPONSE_TIMEOUT_US);
-        charge(&mut self.token_bucket, local.cx, bytes.saturating_sub(compared));
+        local.cx.charge(Job::AntiEntropy, Cost::of_bytes(bytes.saturating_sub(compared)));
         local.cx.stats.anti_entropy_transferred_bytes += bytes;
+        if let Some(peer) = self.peers.get_mut(&from).filter(|_| reply.lacks_space) {
+            peer.on_repair_rejected(local.cx.now.monotonic);
+        }
         self.advance(local, from, number);
     }
 
@@ -679,7 +664,7 @@ impl AntiEntropy {
                 return;
             }
             local.cx.stats.anti_entropy_transferred_bytes += stored.len() as u64;
-            charge(&mut self.token_bucket, local.cx, stored.len() as u64);
+            local.cx.charge(Job::AntiEntropy, Cost::of_bytes(stored.len() as u64));
         }
     }
 
@@ -695,7 +680,7 @@ impl AntiEntropy {
         reply: &WriteReply,
     ) -> bool {
         if self.catch_up.on_outcome(
-            local.cx,
+            local,
             from,
             id,
             to_replica_error(reply.header.status),
@@ -908,13 +893,6 @@ impl AntiEntropy {
             self.catch_up.on_exchange_completed(peer, now, now);
         }
     }
-}
-
-/// Counts `bytes` toward the rate limit.
-fn charge(token_bucket: &mut TokenBucket, cx: &StepContext, bytes: u64) {
-    // Refill first, so that idle time while the bucket was full does not pay for these bytes.
-    token_bucket.refill(cx.now.monotonic.0);
-    token_bucket.consume(bytes);
 }
 
 /// Returns the partitions that have unused actors to retire, or whose tombstone GC is blocked while all their

@@ -31,17 +31,18 @@ const MAX_ROUND_TRIP_US: u64 = 250_000;
 /// Estimates the time in which an exchange between healthy nodes lists this shard, in microseconds.
 ///
 /// The current rate limit is no measure, because it is low on a slow node.
-fn listing_us(cx: &StepContext, round_trip_us: u64) -> u64 {
-    let bytes_per_ms = (cx.throttle.max_rate() >> cx.shard_range.depth) / 1_000;
+fn listing_us(local: &ShardContext<'_>, round_trip_us: u64) -> u64 {
+    let (cx, counts) = (&*local.cx, local.store.counts());
+    let bytes_per_ms = (cx.budget.throttle.max_rate() >> cx.shard_range.depth) / 1_000;
     let us_per_key = LISTING_US_PER_KEY + round_trip_us.min(MAX_ROUND_TRIP_US) / KEYS_PER_ROUND_TRIP;
-    cx.stats.keys * us_per_key + cx.stats.object_bytes / bytes_per_ms.max(1) * 1_000
+    counts.keys * us_per_key + counts.object_bytes() / bytes_per_ms.max(1) * 1_000
 }
 
 /// Returns the limit for the total length of the pauses with one peer, in microseconds. Any connected peer may be the sender.
 pub(super) fn pause_limit_us(local: &ShardContext<'_>) -> u64 {
     let peers = local.cluster.peers.connected();
     let round_trip_us = peers.into_iter().map(|node| local.cluster.clock.round_trip_us(node)).max();
-    GRACE_US + listing_us(local.cx, round_trip_us.unwrap_or(0))
+    GRACE_US + listing_us(local, round_trip_us.unwrap_or(0))
 }
 
 /// Notifies the peer `to` that `node` is receiving missed writes.
@@ -67,11 +68,12 @@ impl Pace {
         self.behind_at <= now
     }
 
-    pub(super) fn advance(&mut self, cx: &StepContext, hash: KeyHash, round_trip_us: u64) {
+    pub(super) fn advance(&mut self, local: &ShardContext<'_>, hash: KeyHash, round_trip_us: u64) {
+        let cx = &*local.cx;
         let Some(distance) = hash.0.checked_sub(self.position) else { return };
         let shard_bits = u64::BITS - u32::from(cx.shard_range.depth);
         let saved_us =
-            ((u128::from(distance) * u128::from(listing_us(cx, round_trip_us))) >> shard_bits) as u64;
+            ((u128::from(distance) * u128::from(listing_us(local, round_trip_us))) >> shard_bits) as u64;
         self.position = hash.0;
         // A fast start must not hide that the sender has become slow.
         self.behind_at = (self.behind_at + saved_us).min(cx.now.monotonic + GRACE_US);

@@ -318,13 +318,13 @@ impl PeerSchedule {
     }
 
     /// Returns the time of the next scheduled anti-entropy work or timeout for this peer.
-    pub(super) fn next_timer(&self, token_bucket: &TokenBucket) -> Option<Instant> {
+    pub(super) fn next_timer(&self, balance: &TokenBucket) -> Option<Instant> {
         let resume_at = self.pause.until();
         let Some(exchange) = &self.exchange else { return Some(self.next_exchange_at.max(resume_at)) };
         // If the pages in progress reserve all that the bucket can hold, only the end of one of them helps.
-        let can_start = exchange.has_page_to_start() && exchange.reserved_bytes() < token_bucket.rate();
-        let page_at = can_start.then(|| Instant(exchange.unreserved(token_bucket).ready_at()).max(resume_at));
-        let leaves_at = exchange.needs_leaves().then(|| Instant(token_bucket.ready_at()).max(resume_at));
+        let can_start = exchange.has_page_to_start() && exchange.reserved_bytes() < balance.rate();
+        let page_at = can_start.then(|| Instant(exchange.unreserved(balance).ready_at()).max(resume_at));
+        let leaves_at = exchange.needs_leaves().then(|| Instant(balance.ready_at()).max(resume_at));
         [exchange.deadline(), page_at, leaves_at].into_iter().flatten().min()
     }
 }
@@ -351,8 +351,8 @@ impl Exchange {
         (pages * MAX_REPLY_BYTES) as u64
     }
 
-    fn unreserved(&self, token_bucket: &TokenBucket) -> TokenBucket {
-        let mut unreserved = token_bucket.clone();
+    fn unreserved(&self, balance: &TokenBucket) -> TokenBucket {
+        let mut unreserved = balance.clone();
         unreserved.consume(self.reserved_bytes());
         unreserved
     }
@@ -364,13 +364,8 @@ impl Exchange {
     }
 
     /// Continues waiting comparisons and then starts new ones, as far as the rate and concurrency limits allow.
-    pub(super) fn start_pages(
-        &mut self,
-        local: &mut ShardContext<'_>,
-        peer: NodeId,
-        token_bucket: &TokenBucket,
-    ) {
-        while self.has_page_to_start() && self.unreserved(token_bucket).has_tokens() {
+    pub(super) fn start_pages(&mut self, local: &mut ShardContext<'_>, peer: NodeId, balance: &TokenBucket) {
+        while self.has_page_to_start() && self.unreserved(balance).has_tokens() {
             match self.comparisons.iter_mut().find(|(_, comparison)| comparison.deadline.is_none()) {
                 Some((number, comparison)) => comparison.read(local, *number),
                 None => self

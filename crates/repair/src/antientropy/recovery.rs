@@ -44,7 +44,7 @@ impl RecoveryProgress {
     /// Records completed full syncs of partitions from a peer as progress toward recovery from data loss.
     /// Only those from quorum-eligible replicas count toward recovery.
     pub(super) fn on_full_sync(&mut self, local: &mut ShardContext<'_>, completed: &[CompletedSync]) {
-        if local.cx.stats.partitions_recovering == 0 || completed.is_empty() {
+        if local.store.counts().recovering == 0 || completed.is_empty() {
             return;
         }
         for completed in completed.iter().filter(|completed| completed.is_eligible) {

@@ -69,6 +69,7 @@ fn reply_with(rows: &BTreeMap<PartitionId, Row>, message: &PeerMessage) -> Optio
             let mut header = header(ReplicaStatus::DoneSynced);
             header.disk_id = 0;
             PeerMessage::CompareRangeReply(CompareRangeReply {
+                lacks_space: false,
                 header,
                 objects: range
                     .keys
@@ -298,8 +299,16 @@ pub(crate) fn compare_with(harness: &mut Harness, key: &Key, dot: Dot) -> Compar
     let hash = PARTITIONER.hash(key.as_bytes()).0;
     let context = [dot].into_iter().collect();
     let header = harness.header_for(key);
-    let keys = vec![ComparedKey { key: key.clone(), digest: 1, context }];
-    let range = CompareRange { header, first: hash, last: hash, after: None, last_key: None, keys };
+    let keys = vec![ComparedKey { data_size: 0, key: key.clone(), digest: 1, context }];
+    let range = CompareRange {
+        disk_pressure: gramme_wire::peer::DiskPressure::Normal,
+        header,
+        first: hash,
+        last: hash,
+        after: None,
+        last_key: None,
+        keys,
+    };
     harness.step(Input::Message { from: B, id: RequestId(5), message: PeerMessage::CompareRange(range) });
     let Some((.., PeerMessage::CompareRangeReply(reply))) = harness.sent.pop() else { panic!("no reply") };
     reply

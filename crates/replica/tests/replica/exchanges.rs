@@ -90,6 +90,7 @@ impl Harness {
                 let is_read = at.is_none_or(|at| !(range.first..=range.last).contains(&at));
                 let keys = range.keys.iter().map(|row| row.key.clone());
                 PeerMessage::CompareRangeReply(CompareRangeReply {
+                    lacks_space: false,
                     last_key: None,
                     header: header(if is_read {
                         ReplicaStatus::DoneSynced
@@ -413,6 +414,7 @@ fn invalid_hash_range_is_rejected() {
     for (first, last) in [(at, at - 1), (0, u64::MAX), (u64::MAX, 0)] {
         harness.sent.clear();
         let range = CompareRange {
+            disk_pressure: gramme_wire::peer::DiskPressure::Normal,
             after: None,
             last_key: None,
             header: harness.header(),
@@ -429,6 +431,7 @@ fn invalid_hash_range_is_rejected() {
         );
     }
     let range = CompareRange {
+        disk_pressure: gramme_wire::peer::DiskPressure::Normal,
         after: None,
         last_key: None,
         header: harness.header(),

@@ -1,7 +1,8 @@
 //! Tests for partition export, which backups use to read the data of all owners.
 
 use bytes::Bytes;
-use gramme_api::{ClientRequest, ExportPage, ExportSources, LeafDigests, Response};
+use gramme_admission::ThrottleConfig;
+use gramme_api::{ClientRequest, ExportPage, ExportSources, Job, LeafDigests, Response};
 use gramme_object::{Key, Object, REDIS_TYPE, ReplyObject, Sibling};
 use gramme_quorum::GetError;
 use gramme_ring::{NodeId, PartitionId};
@@ -24,6 +25,10 @@ impl Harness {
         // Let the previous request time out.
         self.now += SECOND;
         self.sent.clear();
+        self.start_export(partition, sources);
+    }
+
+    fn start_export(&mut self, partition: PartitionId, sources: ExportSources) {
         let request = ClientRequest::ExportRange {
             after: None,
             partition,
@@ -40,6 +45,7 @@ impl Harness {
         let id = self.last_id("CompareRange");
         let missing_keys = Vec::new();
         let reply = CompareRangeReply {
+            lacks_space: false,
             last_key: None,
             header,
             objects: message_rows(objects),
@@ -105,6 +111,32 @@ fn export_returns_rows_if_all_owners_agree() {
         [(&row.0, &row.1.clone().into())]
     );
     assert!(page.missing.is_empty());
+}
+
+#[test]
+fn export_gets_what_disk_check_leaves_of_background_rate() {
+    const RATE: u64 = 100_000;
+    for (checked_per_second, share) in [(0, RATE), (RATE * 3 / 4, RATE / 2), (10 * RATE, RATE / 8)] {
+        let mut harness =
+            harness_with_throttle(1, ThrottleConfig { min_rate: RATE, max_rate: RATE, target_p99: 20_000 });
+        harness.put(1, client_put(&"v".repeat(2_000)));
+        harness.commit_all();
+        let mut exported = 0;
+        for tick in 0..2_500 {
+            // The client sends its next request when it has a response.
+            while harness.replies.pop().is_some() {
+                exported += if tick < 500 { 0 } else { 2_000 };
+                harness.start_export(harness.partition(), ExportSources::All);
+            }
+            harness.step(Input::FilesChecked { bytes: checked_per_second / 100 });
+            harness.advance(SECOND / 100);
+        }
+        assert!((18 * share..21 * share).contains(&exported), "{exported} bytes in 20 seconds at {share}");
+        assert!(
+            harness.replica.stats().background_share_bytes_per_second[Job::Export as usize].abs_diff(share)
+                < RATE / 50
+        );
+    }
 }
 
 /// If owners differ, an export reads the key again. Merging states read at different times could return

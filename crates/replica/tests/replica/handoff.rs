@@ -30,7 +30,7 @@ impl Harness {
         owner
     }
 
-    fn advance(&mut self, micros: u64) {
+    pub(crate) fn advance(&mut self, micros: u64) {
         let deadline = self.now + micros;
         while self.timer <= deadline {
             self.now = self.timer.max(self.now + 1);
@@ -45,6 +45,8 @@ fn handoff_bounds_hints_in_flight() {
     let mut harness = start_harness(8, StoredState::default(), Limits { hint_bytes: 1 << 20, ..LIMITS });
     harness.verify_startup();
     let owner = harness.store_hints_for_one_owner(150, "x");
+    // The rate limit allows all hints after this time.
+    harness.advance(2 * SECOND);
     harness.step(Input::PeerUp(owner));
     let mut in_flight = harness.take_sent_hints();
     assert_eq!(in_flight.len(), 32);
@@ -77,6 +79,8 @@ fn handoff_follows_pace_of_overloaded_owner() {
     let mut harness = start_harness(8, StoredState::default(), Limits { hint_bytes: 1 << 20, ..LIMITS });
     harness.verify_startup();
     let owner = harness.store_hints_for_one_owner(100, "x");
+    // The rate limit allows all attempts after this time.
+    harness.advance(2 * SECOND);
     harness.step(Input::PeerUp(owner));
     while let mut accepted = harness.take_sent_hints()
         && !accepted.is_empty()
@@ -190,27 +194,27 @@ fn window_doubles_while_acknowledgments_are_prompt() {
 }
 
 #[test]
-fn handoff_respects_background_rate() {
-    let limits = ThrottleConfig { min_rate: 1_000, max_rate: 1_000, ..ThrottleConfig::DEFAULT };
+fn small_hints_count_toward_background_rate_like_missed_keys() {
+    let limits = ThrottleConfig { min_rate: 16_384, max_rate: 16_384, ..ThrottleConfig::DEFAULT };
     let mut harness = harness_with_throttle(8, limits);
     let owner = harness.store_hints_for_one_owner(20, &"x".repeat(400));
     harness.advance(2 * SECOND);
     harness.sent.clear();
     harness.step(Input::PeerUp(owner));
-    let mut bytes = 0;
+    let mut sent = 0;
     let started_at = harness.now;
     while !harness.hints.is_empty() {
-        for (_, id, hint) in harness.take_sent_hints() {
-            bytes += hint.len() as u64;
+        for (_, id, _) in harness.take_sent_hints() {
+            sent += 1;
             harness.reply_to_hint(owner, id, ReplicaStatus::DoneSynced);
         }
         harness.commit_all();
-        let allowed = 1_000 + (harness.now - started_at) / 1_000 + 500;
-        assert!(bytes <= allowed, "{bytes} of {allowed} bytes");
+        let allowed = 3 + 2 * (harness.now - started_at) / SECOND;
+        assert!(sent <= allowed, "{sent} of {allowed} hints");
         harness.advance(SECOND / 10);
         // The owner does not respond to pings and would soon be marked down.
         harness.step(Input::PeerUp(owner));
         assert!(harness.now < started_at + 60 * SECOND, "{} hints are left", harness.hints.len());
     }
-    assert!(harness.now - started_at > 5 * SECOND, "8,000 bytes at 1,000 bytes per second");
+    assert!(harness.now - started_at > 5 * SECOND, "20 hints at 2 per second");
 }

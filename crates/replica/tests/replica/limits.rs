@@ -7,7 +7,10 @@ use gramme_quorum::{PutError, ReplicaPosition};
 use gramme_step::{BatchOp, BatchSeq, Input, Limits, RequestId, StoredState};
 use gramme_vclock::{Actor, Context, Dot};
 use gramme_wire::PeerMessage;
-use gramme_wire::peer::{DiskPressure, Durability, GetProgress, Hint, Read, Repair, ReplicaStatus, Write};
+use gramme_wire::peer::{
+    CompareRange, CompareRangeReply, ComparedKey, DiskPressure, Durability, GetProgress, Hint, Read, Repair,
+    ReplicaStatus, Write,
+};
 
 use crate::harness::*;
 
@@ -175,6 +178,50 @@ fn replica_that_is_low_on_space_admits_writes_by_their_effect() {
         (DiskPressure::Full, 100, ReplicaStatus::DiskFull),
     ] {
         assert_eq!(overwrite_statuses(pressure, bytes), [expected; 3], "{pressure:?}, {bytes} bytes");
+    }
+}
+
+/// Lets B, whose disk has `pressure`, compare its row of `key()`, if it has one of `data_size`.
+fn compare(harness: &mut Harness, disk_pressure: DiskPressure, data_size: Option<u64>) -> CompareRangeReply {
+    let hash = PARTITIONER.hash(key().as_bytes()).0;
+    let row = |data_size| ComparedKey { key: key(), digest: 1, context: Context::new(), data_size };
+    let keys = Vec::from_iter(data_size.map(row));
+    let header = harness.header();
+    let range =
+        CompareRange { header, first: hash, last: hash, after: None, last_key: None, keys, disk_pressure };
+    harness.step(Input::Message { from: B, id: RequestId(5), message: PeerMessage::CompareRange(range) });
+    let Some((.., PeerMessage::CompareRangeReply(reply))) = harness.sent.pop() else { panic!("no reply") };
+    reply
+}
+
+#[test]
+fn comparison_omits_rows_that_their_recipient_would_reject() {
+    let mut harness = harness(3);
+    harness.put(1, client_put(&"v".repeat(1_000)));
+    harness.commit_all();
+    for (pressure, their_size, is_sent) in [
+        (DiskPressure::Normal, None, true),
+        (DiskPressure::Low, None, false),
+        (DiskPressure::Low, Some(500), false),
+        (DiskPressure::Low, Some(1_000), true),
+        (DiskPressure::Critical, Some(1_000), false),
+        (DiskPressure::Critical, Some(5_000), true),
+    ] {
+        let reply = compare(&mut harness, pressure, their_size);
+        assert_eq!(
+            (reply.objects.len() == 1, reply.lacks_space),
+            (is_sent, !is_sent),
+            "{pressure:?}, {their_size:?}"
+        );
+    }
+    harness.step(Input::DiskPressure(DiskPressure::Low));
+    for (their_size, is_requested) in [(0, true), (1_000, true), (2_000, false)] {
+        let reply = compare(&mut harness, DiskPressure::Normal, Some(their_size));
+        assert_eq!(
+            (reply.missing_keys.len() == 1, reply.lacks_space),
+            (is_requested, !is_requested),
+            "{their_size}"
+        );
     }
 }
 

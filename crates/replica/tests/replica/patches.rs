@@ -376,14 +376,27 @@ fn gc_keeps_base_whose_expiry_was_extended_and_then_removes_key() {
 }
 
 #[test]
-fn owner_with_low_disk_causes_whole_versions() {
+fn low_disk_of_other_owner_does_not_prevent_patches() {
     let mut harness = owner_with(&Remote::base(&[]).patch(2, set("a")));
     for (disk_pressure, name) in [(DiskPressure::Low, "b"), (DiskPressure::Normal, "c")] {
         harness.heartbeat_from(C, Heartbeat { disk_pressure, ..default_heartbeat() });
         write_without_c(&mut harness, set(name));
-        assert_eq!(stored(&harness).has_patch(), disk_pressure == DiskPressure::Normal);
+        assert!(stored(&harness).has_patch());
     }
     assert_fields(&harness, &["a", "b", "c"]);
+}
+
+#[test]
+fn low_disk_accepts_patches_that_add_no_field() {
+    let base = Remote::base(&[set("a"), set("b")]);
+    let mut harness = owner_with(&base);
+    harness.step(Input::DiskPressure(DiskPressure::Low));
+    let changed = base.patch(2, set("a"));
+    let removed = changed.patch(2, Command::RemoveFields([Bytes::from("b")].into()));
+    let added = removed.patch(2, set("c"));
+    let statuses =
+        [changed, removed, added].map(|write| deliver(&mut harness, &crdt_key(), write.without_layers()));
+    assert_eq!(statuses, [ReplicaStatus::DoneSynced, ReplicaStatus::DoneSynced, ReplicaStatus::DiskFull]);
 }
 
 #[test]

@@ -284,10 +284,8 @@ fn exchange_resumes_soon_after_rate_is_raised() {
     harness.step(Input::PeerUp(B));
     let mut requests = 0;
     let respond = |requests: &mut u64, harness: &Harness, to, message: &PeerMessage| {
-        if to != B {
-            return None;
-        }
         Some(match message {
+            _ if to != B => return None,
             PeerMessage::Roots(_) => PeerMessage::RootsReply(RootsReply {
                 is_same: false,
                 roots: vec![(partition, sum)],
@@ -311,6 +309,7 @@ fn exchange_resumes_soon_after_rate_is_raised() {
                     })
                     .expect("one");
                 PeerMessage::CompareRangeReply(CompareRangeReply {
+                    lacks_space: false,
                     last_key: None,
                     header: header(ReplicaStatus::DoneSynced),
                     objects: vec![(key, big(*requests).encode().into())],

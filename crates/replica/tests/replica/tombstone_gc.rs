@@ -148,7 +148,15 @@ fn tombstone_collected_by_peer_is_not_repaired() {
         harness.connect();
         let header = harness.header();
         let (first, last) = harness.partition().range();
-        let range = CompareRange { header, first, last, after: None, last_key: None, keys: Vec::new() };
+        let range = CompareRange {
+            disk_pressure: gramme_wire::peer::DiskPressure::Normal,
+            header,
+            first,
+            last,
+            after: None,
+            last_key: None,
+            keys: Vec::new(),
+        };
         harness.step(Input::Message { from: B, id: RequestId(5), message: PeerMessage::CompareRange(range) });
         harness.commit_all();
         let is_sent = harness.sent.iter().find_map(|(_, _, message)| match message {
@@ -276,6 +284,7 @@ fn harness_with_superseded_version(by: &Object, disk_pressure: DiskPressure) -> 
                 let through = range.last;
                 let is_corrupt = false;
                 PeerMessage::CompareRangeReply(CompareRangeReply {
+                    lacks_space: false,
                     last_key: None,
                     header,
                     objects,

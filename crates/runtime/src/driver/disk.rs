@@ -320,6 +320,10 @@ impl Disk {
             .set_stored_bytes(objects + stats.index_bytes + stats.index_rows * INDEX_ROW_OVERHEAD_BYTES);
     }
 
+    pub(crate) fn errors(&self) -> u64 {
+        self.store.disk_errors()
+    }
+
     pub(crate) fn stats(&self) -> Stats {
         self.store.stats()
     }

@@ -8,11 +8,10 @@
 //! A disk check reads the whole store on all healthy replicas at once, so no request can avoid it. It is therefore throttled.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc::RecvTimeoutError;
 use std::thread;
 use std::time::{Duration, Instant};
@@ -31,11 +30,12 @@ use gramme_transport::raw::{Connection, ConnectionEvent, Endpoint, FrameHeader, 
 use gramme_transport::{Credentials, Role};
 use gramme_wire::ClientMessage;
 use gramme_wire::client::{CheckDisk, CheckDiskReply, ReportRepair, RingReply};
-use gramme_wire::peer::PendingRepair;
+use gramme_wire::peer::{DiskPressure, PendingRepair};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::oneshot::error::TryRecvError;
 use tokio::sync::{mpsc, oneshot};
 
+use super::check_pace::CheckPace;
 use super::disk::{self, Disk};
 use super::frames::try_reply;
 use super::handle::Shared;
@@ -58,12 +58,6 @@ const MAX_BACKOFF: Duration = Duration::from_secs(6 * 3_600);
 const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 /// How long such a report stays valid.
 const REPORT_LIFETIME: Duration = Duration::from_secs(60);
-/// The shortest pause of a throttled reader per byte that it has read, in nanoseconds. This limits it to 100 MB/s.
-const PAUSE_NS_PER_BYTE: u64 = 10;
-/// The ratio of such a pause to the duration of the read. This leaves a slow or busy disk most of its time for clients.
-const PAUSE_FACTOR: u32 = 3;
-/// The longest such pause. A read can take arbitrarily long if the disk or the process stalls.
-const MAX_PAUSE: Duration = Duration::from_secs(1);
 
 /// The readability of the store's files, as observed by the monitor thread.
 #[derive(Debug, PartialEq, Eq)]
@@ -87,6 +81,13 @@ pub(super) struct DiskMonitor {
     checking: Mutex<()>,
     /// The corruption that such a check has found, until it is reported to the store.
     corruption: Mutex<Option<String>>,
+    /// The number of errors that the store has counted.
+    errors: AtomicU64,
+    /// Whether the store rejects some writes for lack of space.
+    is_space_low: AtomicBool,
+    /// Whether all of this node's replicas count toward quorums.
+    is_eligible: AtomicBool,
+    pub(super) pace: CheckPace,
     /// Whether the store is corrupt, and could be reopened for its repair.
     is_repairable: AtomicBool,
     /// Whether the search for corrupt tables has ended. It runs before the store is reopened, while the node still serves.
@@ -107,6 +108,10 @@ impl DiskMonitor {
             pending_repair: Mutex::new(Some(PendingRepair::Checking)),
             checking: Mutex::default(),
             corruption: Mutex::default(),
+            errors: AtomicU64::new(0),
+            is_space_low: AtomicBool::new(false),
+            is_eligible: AtomicBool::new(false),
+            pace: CheckPace::new(),
             is_repairable: AtomicBool::new(false),
             has_searched: AtomicBool::new(false),
             search: Mutex::default(),
@@ -117,6 +122,10 @@ impl DiskMonitor {
 
     pub(super) fn state(&self) -> MutexGuard<'_, DiskState> {
         self.state.lock()
+    }
+
+    pub(super) fn set_eligible(&self, is_eligible: bool) {
+        self.is_eligible.store(is_eligible, Ordering::Release);
     }
 
     /// Waits until the search for corrupt tables has ended. Once the node is stopping, that takes at most one read and its pause.
@@ -159,8 +168,10 @@ impl DiskMonitor {
         if let Some(reason) = self.corruption.lock().take() {
             disk.report_corrupt_file(&reason);
         }
+        self.errors.store(disk.errors(), Ordering::Release);
+        self.is_space_low.store(disk.disk_pressure() != DiskPressure::Normal, Ordering::Release);
         let repair = match *self.state() {
-            DiskState::Readable { errors } if errors >= disk.stats().disk_errors => {
+            DiskState::Readable { errors } if errors >= disk.errors() => {
                 disk.repair_need().map(|need| match need {
                     RepairNeed::Space(bytes) => needs_space(bytes),
                     RepairNeed::Backoff => PendingRepair::Failed,
@@ -297,7 +308,7 @@ pub(super) fn run(shared: &Arc<Shared>) {
         if monitor.is_repairable.load(Ordering::Acquire) {
             start_search(shared);
         }
-        let errors = shared.stats().storage.disk_errors;
+        let errors = monitor.errors.load(Ordering::Acquire);
         let started_at = Instant::now();
         if *monitor.state() == (DiskState::Readable { errors }) || started_at < check_at {
             continue;
@@ -337,7 +348,7 @@ fn search_tables(shared: &Shared) {
     let result = Store::locate_corruption(
         &shared.config.data_dir,
         gramme_config::supported_version(),
-        throttle(|| shared.stopping.load(Ordering::Acquire)),
+        shared.disk_monitor.pace.reader(|| shared.stopping.load(Ordering::Acquire)),
     );
     if shared.stopping.load(Ordering::Acquire) {
         return;
@@ -348,27 +359,12 @@ fn search_tables(shared: &Shared) {
     shared.disk_monitor.has_searched.store(true, Ordering::Release);
 }
 
-/// Returns a callback that pauses after each read of the store's files, and fails once `should_stop` returns `true`.
-fn throttle(should_stop: impl Fn() -> bool) -> impl FnMut(usize) -> io::Result<()> {
-    let mut resumed_at = Instant::now();
-    move |bytes| {
-        thread::sleep(pause_after_read(bytes, resumed_at.elapsed()));
-        resumed_at = Instant::now();
-        if should_stop() { Err(io::Error::other("the reader was stopped")) } else { Ok(()) }
-    }
-}
-
-fn pause_after_read(bytes: usize, duration: Duration) -> Duration {
-    let shortest = Duration::from_nanos(bytes as u64 * PAUSE_NS_PER_BYTE);
-    (duration * PAUSE_FACTOR).max(shortest).min(MAX_PAUSE)
-}
-
 /// Deletes the files that repairs have kept, if their space is needed and other nodes have their data.
 fn delete_quarantine_if_needed(shared: &Shared, owners: &mut OtherOwners) {
     let is_repair_waiting =
         matches!(*shared.disk_monitor.pending_repair(), Some(PendingRepair::NeedsSpace(_)));
     let has_replicas = shared.peer_snapshot().layout.replication_factor() > 1;
-    if has_replicas && (is_repair_waiting || shared.stats().storage.disk_full > 0) {
+    if has_replicas && (is_repair_waiting || shared.disk_monitor.is_space_low.load(Ordering::Acquire)) {
         delete_quarantine(&shared.config, || {
             shared.is_ready() || owners.have_read_their_copies(&shared.config)
         });
@@ -588,15 +584,11 @@ pub(super) fn check_for_peer(shared: &Arc<Shared>, connection: &Connection, id: 
     let check = move || {
         let monitor = &shared.disk_monitor;
         let _turn = monitor.checking.lock();
-        let is_sound = || {
-            let stats = shared.stats().replica;
-            stats.partitions_recovering + stats.partitions_unverified == 0
-                && monitor.pending_repair().is_none()
-        };
+        let is_sound = || monitor.is_eligible.load(Ordering::Acquire) && monitor.pending_repair().is_none();
         let is_readable = || {
             let node = asker.role_id();
             tracing::info!(%node, "verifying all files, because another node cannot read its copy");
-            let on_read = throttle(|| asker.is_closed());
+            let on_read = monitor.pace.reader(|| asker.is_closed());
             let Err(error) =
                 Store::check_files(&shared.config.data_dir, gramme_config::supported_version(), on_read)
             else {
@@ -618,18 +610,5 @@ pub(super) fn check_for_peer(shared: &Arc<Shared>, connection: &Connection, id: 
     };
     if thread::Builder::new().name("disk-check".to_owned()).spawn(check).is_err() {
         connection.close("cannot check the disk");
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn throttled_reader_leaves_most_of_any_disk_to_clients() {
-        // The duration of a read of 1 MB, and the pause after it.
-        for (read_ms, pause_ms) in [(0, 10), (3, 10), (8, 24), (200, 600), (3_600_000, 1_000)] {
-            assert_eq!(pause_after_read(1_000_000, Duration::from_millis(read_ms)).as_millis(), pause_ms);
-        }
     }
 }

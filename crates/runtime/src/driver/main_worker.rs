@@ -275,6 +275,10 @@ impl MainWorker {
             self.host_status = host_status.clone();
             self.worker.push_global_input(Input::HostStatus(host_status));
         }
+        let bytes = self.worker.shared.disk_monitor.pace.exchange(self.worker.replica.max_background_rate());
+        if bytes > 0 {
+            self.worker.push_global_input(Input::FilesChecked { bytes });
+        }
         let open = self.worker.shared.open_connections.snapshot();
         let spare_bytes = self
             .worker
@@ -349,11 +353,13 @@ impl MainWorker {
         }
         self.report_host_changes();
         let stats = self.worker.replica.stats();
-        let is_recovering = stats.partitions_recovering > 0;
+        let totals = self.worker.replica.totals();
+        self.worker.shared.disk_monitor.set_eligible(totals.recovering + totals.unverified == 0);
+        let is_recovering = totals.recovering > 0;
         if std::mem::replace(&mut self.is_recovering, is_recovering) != is_recovering {
             match is_recovering {
                 true => tracing::error!(
-                    partitions = stats.partitions_recovering,
+                    partitions = totals.recovering,
                     "this data directory may lack acknowledged writes: the disk was lost or is \
                      corrupt, or this is an old backup or a copy. These partitions accept writes, but \
                      do not count toward quorums yet"
@@ -377,7 +383,7 @@ impl MainWorker {
         let is_ready = self.worker.replica.is_ready();
         // The failure detector reports a stopping node only after its handover, which can outlast `REOPEN_STAGGER`.
         let are_others_up =
-            stats.members_down + stats.members_suspect == 0 && !self.worker.replica.has_peer_in_shutdown();
+            self.worker.replica.are_peers_alive() && !self.worker.replica.has_peer_in_shutdown();
         if let Some(reason) = self.due_reopening(are_others_up && is_ready)
             && self.reopen_reason.replace(reason).is_none()
         {
@@ -388,11 +394,8 @@ impl MainWorker {
         self.worker.disk.set_live_bytes(&stats);
         self.publish_client_routes();
         self.worker.shared.set_member_metadata(self.worker.replica.member_metadata());
-        self.update_provisional(
-            stats.partitions_unverified > 0 && self.worker.replica.has_provisional_replicas(),
-        );
-        let is_serving =
-            stats.partitions_recovering == 0 && (stats.partitions_unverified == 0 || self.is_provisional);
+        self.update_provisional(totals.unverified > 0 && self.worker.replica.has_provisional_replicas());
+        let is_serving = totals.recovering == 0 && (totals.unverified == 0 || self.is_provisional);
         self.worker.shared.publish(stats, self.worker.disk.stats(), is_ready && is_serving);
     }
 

@@ -6,6 +6,7 @@
 //! One wakeup therefore serves many requests.
 
 mod admission;
+mod check_pace;
 mod disk;
 mod disk_monitor;
 mod frames;

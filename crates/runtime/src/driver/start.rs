@@ -503,7 +503,7 @@ fn open(options: Options, shared: &Arc<Shared>) -> anyhow::Result<gramme_storage
     let elapsed_ms = started_at.elapsed().as_millis() as u64;
     let corrupt = opened.corrupt_partitions.len();
     tracing::info!(keys, elapsed_ms, corrupt, "opened the store");
-    if opened.store.engine() == gramme_storage::EngineKind::Sled.name() {
+    if opened.store.engine() == gramme_storage::EngineKind::Sled {
         tracing::warn!(
             "the engine sled can lose this node's data after a read error at startup, can hang after a failed write, and \
              never shrinks its files; use the default engine in production"

@@ -61,6 +61,7 @@ impl StepLabel {
             Input::DiskPressure(_)
             | Input::GcUrgency(_)
             | Input::HostStatus(_)
+            | Input::FilesChecked { .. }
             | Input::SpareMemory { .. } => ("host status", ""),
             Input::Stop => ("stop", ""),
             Input::Timer => ("timer", ""),

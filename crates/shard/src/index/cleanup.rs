@@ -4,13 +4,15 @@
 //! between the numbers of the current builds: after a build has ended, at startup and once in each scrub interval.
 
 use bytes::Bytes;
+use gramme_api::Job;
 use gramme_base::debug_panic;
 use gramme_step::{
-    BatchOp, BatchSeq, DurabilityLevel, IndexPage, IndexRead, IndexRow, LoadFailed, SpaceUse, StepContext,
+    BatchOp, BatchSeq, Cost, DurabilityLevel, IndexPage, IndexRead, IndexRow, LoadFailed, SpaceUse,
+    StepContext,
 };
 use gramme_wire::peer::Priority;
 
-use super::{ROW_COST_BYTES, Reader, ShardIndexes};
+use super::{Reader, ShardIndexes};
 
 /// The maximum number of rows that one batch deletes.
 const PAGE_ROWS: usize = 1_000;
@@ -79,7 +81,7 @@ impl ShardIndexes {
         let IndexPage { mut rows, through } = result.unwrap_or_default();
         // A build may have started in the gap since the read did.
         rows.retain(|row| !self.is_in_use(row.build));
-        self.token_bucket.consume(rows.iter().map(|row| ROW_COST_BYTES + row.row.len() as u64).sum());
+        cx.charge(Job::Indexes, rows.iter().map(|row| Cost::of_rows(1, row.row.len() as u64)).sum());
         if !rows.is_empty() {
             cx.stats.index_rows_written += rows.len() as u64;
             let changes = rows.into_iter().map(BatchOp::IndexRowRemoved).collect();

@@ -18,14 +18,14 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use gramme_api::{HashedKey, MAX_SHARDS, Namespace, ring_slice};
-use gramme_base::{DecodeError, TokenBucket, debug_panic, planted};
+use gramme_api::{HashedKey, Job, MAX_SHARDS, Namespace, ring_slice};
+use gramme_base::{DecodeError, debug_panic, planted};
 use gramme_index::{Index, KeyRows, bucket_id, stored_rows};
 use gramme_object::{Key, Object};
 use gramme_ring::PartitionId;
 use gramme_step::{
-    BatchOp, BatchSeq, DurabilityLevel, Effect, IndexPage, IndexRead, IndexRow, Instant, LoadFailed,
-    MetaRecords, RecordKind, StepContext, Throttled,
+    BatchOp, BatchSeq, Demand, DurabilityLevel, Effect, IndexPage, IndexRead, IndexRow, Instant, LoadFailed,
+    MetaRecords, RecordKind, StepContext,
 };
 use gramme_wire::peer::{BuildState, DiskPressure, IndexProgress, IndexSize, Priority, ReplicaStatus};
 
@@ -38,8 +38,6 @@ use serve::PendingScan;
 const SLICES: RecordKind<SliceRecord> = RecordKind::new("index-slice/");
 /// The interval at which changed sizes are stored, in microseconds.
 const SIZE_INTERVAL_US: u64 = 10_000_000;
-/// The bytes that background work charges to its rate limit for each row, in addition to the row's size.
-const ROW_COST_BYTES: u64 = 256;
 
 /// This node's copy of an index.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -92,7 +90,6 @@ pub struct ShardIndexes {
     stage: Stage,
     cleanup: Cleanup,
     readers: BTreeMap<u64, Reader>,
-    token_bucket: TokenBucket,
     next_cleanup_at: Instant,
     next_sizes_at: Instant,
 }
@@ -116,7 +113,6 @@ impl ShardIndexes {
             stage: Stage::Idle,
             cleanup: Cleanup::Idle,
             readers: BTreeMap::new(),
-            token_bucket: TokenBucket::new(0),
             next_cleanup_at: Instant(0),
             next_sizes_at: Instant(0),
         })
@@ -316,19 +312,15 @@ fn slice_range(slice: u8) -> (u64, u64) {
     PartitionId { prefix: slice.into(), depth: MAX_SHARDS.ilog2() as u8 }.range()
 }
 
-impl Throttled for ShardIndexes {
-    fn is_busy(&self) -> bool {
-        !matches!(self.cleanup, Cleanup::Idle)
-            || self.slices.values().any(|slice| slice.record.pass.is_some())
-    }
-
-    /// A check has the weight of the scrub.
-    fn weight(&self) -> u64 {
-        if self.builds().all(|build| build.is_ready) { 1 } else { gramme_step::REPAIR_WEIGHT }
-    }
-
-    fn set_rate(&mut self, cx: &mut StepContext, bytes_per_second: u64) {
-        self.token_bucket.set_rate(cx.now.monotonic.0, bytes_per_second);
+impl ShardIndexes {
+    /// Returns how much of the rate limit the builds, checks and removals need.
+    pub fn demand(&self) -> Demand {
+        let has_pass = self.slices.values().any(|slice| slice.record.pass.is_some());
+        match has_pass || !matches!(self.cleanup, Cleanup::Idle) {
+            false => Demand::Idle,
+            true if self.builds().all(|build| build.is_ready) => Demand::Low,
+            true => Demand::High,
+        }
     }
 }
 
@@ -347,9 +339,8 @@ impl ShardContext<'_> {
 
     /// Continues to build, check and delete index rows, as far as the limits allow.
     pub fn drive_indexes(&mut self) {
-        self.store.indexes.token_bucket.refill(self.cx.now.monotonic.0);
         let is_busy = self.store.is_overloaded(self.cx) || self.store.is_full(self.cx, Priority::Background);
-        if !is_busy && self.store.indexes.token_bucket.has_tokens() {
+        if !is_busy && self.cx.balance(Job::Indexes).has_tokens() {
             self.store.indexes.drive_cleanup(self.cx);
             self.drive_index_pass();
         }

@@ -9,17 +9,17 @@
 
 use std::collections::BTreeSet;
 
-use gramme_api::{HashedKey, ScanBound};
+use gramme_api::{HashedKey, Job, ScanBound};
 use gramme_base::{debug_panic, planted};
 use gramme_index::stored_rows;
 use gramme_object::{Key, StoredObject};
 use gramme_step::{
-    BatchOp, DurabilityLevel, IndexRead, IndexRow, Instant, LoadFailed, ScanPage, ScanRange, ScanWaiter,
-    ShardEvent, StepContext, WriteWaiter,
+    BatchOp, Cost, DurabilityLevel, IndexRead, IndexRow, Instant, LoadFailed, ScanPage, ScanRange,
+    ScanWaiter, ShardEvent, StepContext, WriteWaiter,
 };
 use gramme_wire::peer::{DiskPressure, IndexSize, Priority};
 
-use super::{ROW_COST_BYTES, Reader, ShardIndexes, Slice, SliceRecord, size_of, slice_range};
+use super::{Reader, ShardIndexes, Slice, SliceRecord, size_of, slice_range};
 use crate::ShardContext;
 use crate::store::BucketFilter;
 
@@ -137,7 +137,7 @@ impl ShardContext<'_> {
             return debug_panic!("no pass is reading");
         };
         let is_building = indexes.slices[&window.slice].record.is_building();
-        match result.and_then(|page| indexes.derive_rows(&window, &page)) {
+        match result.and_then(|page| indexes.derive_rows(cx, &window, &page)) {
             Ok((rows, through)) if is_building => {
                 cx.stats.index_rows_written += rows.len() as u64;
                 indexes.advance(cx, window.slice, Some(through), rows);
@@ -207,6 +207,7 @@ impl ShardIndexes {
     /// Returns the index rows of the unchanged keys in a page, and the last key that they cover. Adds their size to the pass.
     fn derive_rows(
         &mut self,
+        cx: &mut StepContext,
         window: &Window,
         page: &ScanPage,
     ) -> Result<(Vec<IndexRow>, ScanBound), LoadFailed> {
@@ -216,10 +217,10 @@ impl ShardIndexes {
         };
         let mut through = page.next.as_ref().map_or(ScanBound::end_of(window.last), ScanBound::at);
         let mut rows = Vec::new();
-        let mut row_bytes = 0;
-        let mut cost = ROW_COST_BYTES;
+        let mut read = Cost::of_rows(1, 0);
+        let mut written = Cost::default();
         for (hashed_key, stored) in &page.rows {
-            cost += ROW_COST_BYTES + stored.len() as u64;
+            read += Cost::of_rows(1, stored.len() as u64);
             let is_changed = window.changed.contains(&hashed_key.key);
             for (build, derived) in self.rows_of(&pass, &hashed_key.key, stored)? {
                 let size = size_of(&derived);
@@ -227,17 +228,17 @@ impl ShardIndexes {
                 for (_, total) in measured {
                     total.adjust(size, IndexSize::default());
                 }
-                row_bytes += size.bytes + size.rows * ROW_COST_BYTES;
+                written += Cost::of_rows(size.rows, size.bytes);
                 rows.extend(
                     derived.rows.into_iter().filter(|_| !is_changed).map(|row| IndexRow { build, row }),
                 );
             }
-            if row_bytes >= PAGE_BYTES {
+            if written >= Cost::of_bytes(PAGE_BYTES) {
                 through = ScanBound::at(hashed_key);
                 break;
             }
         }
-        self.token_bucket.consume(cost + row_bytes);
+        cx.charge(Job::Indexes, read + written);
         self.slice_mut(window.slice).record.pass = Some(pass);
         Ok((rows, through))
     }

@@ -83,10 +83,9 @@ impl ShardStore {
         (old, new): (RowSummary, RowSummary),
     ) -> Option<BatchOp> {
         let owned = self.partitions.get_mut(&hashed_key.partition)?;
-        let count = |entry: RowSummary| u64::from(entry.digest.is_some_and(|digest| digest != Digest::EMPTY));
-        cx.stats.keys = cx.stats.keys + count(new) - count(old);
+        let count = |entry: RowSummary| i64::from(entry.digest.is_some_and(|digest| digest != Digest::EMPTY));
         let leaf = owned.replace(hashed_key, (old, new));
-        self.add_bytes(cx, new.bytes.cast_signed() - old.bytes.cast_signed());
+        self.add_to_counts(cx, count(new) - count(old), new.bytes.cast_signed() - old.bytes.cast_signed());
         Some(leaf)
     }
 
@@ -314,7 +313,7 @@ impl ShardStore {
         let delta = owned.correct_size(bytes);
         if delta != 0 {
             let row = owned.record();
-            self.add_bytes(cx, delta);
+            self.add_to_counts(cx, 0, delta);
             cx.commit(vec![row], DurabilityLevel::Written, Priority::Background);
         }
     }

@@ -12,6 +12,26 @@ use super::ShardStore;
 use super::partition::{Ineligible, NewEpoch, Partition};
 use super::record::{DataLossState, Role};
 
+/// The sums over the partitions of one shard.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct StoreCounts {
+    pub keys: u64,
+    /// The total size of all objects. It may be negative while the sizes of split partitions are estimates.
+    bytes: i64,
+    /// The number of owned partitions that may lack acknowledged writes.
+    pub recovering: u64,
+    /// The number of owned partitions whose check for a rollback has not finished.
+    pub unverified: u64,
+}
+
+impl StoreCounts {
+    /// Returns the total size of all objects, in bytes.
+    #[must_use]
+    pub const fn object_bytes(self) -> u64 {
+        if self.bytes < 0 { 0 } else { self.bytes.cast_unsigned() }
+    }
+}
+
 impl ShardStore {
     /// Checks whether the local replica of `partition` counts toward R and W.
     ///
@@ -129,18 +149,23 @@ impl ShardStore {
     /// its new actor epoch, for storing.
     pub fn initialize(&mut self, cx: &mut StepContext) -> Vec<BatchOp> {
         let readable = || self.partitions.values().filter(|entry| entry.role() != Role::Dropping);
-        cx.stats.keys = readable().map(|entry| entry.total().count).sum();
-        self.add_bytes(cx, readable().map(Partition::bytes).sum());
+        let keys: u64 = readable().map(|entry| entry.total().count).sum();
+        self.add_to_counts(cx, keys.cast_signed(), readable().map(Partition::bytes).sum());
         self.refresh_eligibility(cx);
         self.partitions.values_mut().map(Partition::record).collect()
     }
 
-    /// Adjusts the total size of all objects by `delta` bytes.
-    ///
-    /// The total may be negative while the sizes of split partitions are estimates.
-    pub(super) fn add_bytes(&mut self, cx: &mut StepContext, delta: i64) {
-        self.bytes += delta;
-        cx.stats.object_bytes = self.bytes.max(0).cast_unsigned();
+    /// Returns the numbers that describe all partitions of this shard.
+    pub const fn counts(&self) -> StoreCounts {
+        self.counts
+    }
+
+    /// Adjusts the number of keys, and the total size of their objects.
+    pub(super) const fn add_to_counts(&mut self, cx: &mut StepContext, keys: i64, bytes: i64) {
+        self.counts.keys = self.counts.keys.saturating_add_signed(keys);
+        self.counts.bytes += bytes;
+        cx.stats.keys = self.counts.keys;
+        cx.stats.object_bytes = self.counts.object_bytes();
     }
 
     pub(super) fn refresh_eligibility(&mut self, cx: &mut StepContext) {
@@ -148,7 +173,9 @@ impl ShardStore {
         self.ineligible_reason = owned().find_map(|owned| owned.check_eligible().err());
         let count =
             |predicate: fn(&Partition) -> bool| owned().filter(|owned| predicate(owned)).count() as u64;
-        cx.stats.partitions_recovering = count(Partition::is_recovering);
-        cx.stats.partitions_unverified = count(|owned| !owned.is_verified());
+        self.counts.recovering = count(Partition::is_recovering);
+        self.counts.unverified = count(|owned| !owned.is_verified());
+        cx.stats.partitions_recovering = self.counts.recovering;
+        cx.stats.partitions_unverified = self.counts.unverified;
     }
 }

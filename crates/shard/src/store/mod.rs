@@ -53,6 +53,7 @@ use page::StagedPages;
 use watched::Watched;
 
 pub use delete::ChangeMarker;
+pub use eligibility::StoreCounts;
 pub use gc::OwnerReport;
 pub use gc_schedule::RemainingRows;
 pub use hints::{HINTS, HintTotals, load_hint_totals};
@@ -92,8 +93,9 @@ pub struct ShardStore {
     retired_actors: RetiredActors,
     /// The actor epoch that this process reports for partitions that it does not own.
     actor_epoch: ActorEpoch,
-    /// The total size of all objects in partitions, in bytes. After a split, this includes estimates.
-    bytes: i64,
+    counts: StoreCounts,
+    /// The part of the object cache's memory that records the keys that peers have missed, in bytes.
+    pub missed_keys_bytes: u64,
     cache: ObjectCache,
     pages: StagedPages,
     recent_changes: recent_changes::RecentChanges,
@@ -159,7 +161,8 @@ impl ShardStore {
             hints: Hints::new(hints),
             retired_actors,
             actor_epoch,
-            bytes: 0,
+            counts: StoreCounts::default(),
+            missed_keys_bytes: 0,
             cache: ObjectCache::new(seed),
             pages: StagedPages::default(),
             recent_changes: recent_changes::RecentChanges::default(),
@@ -338,7 +341,7 @@ impl ShardStore {
         let latency_us = cx.now.monotonic.since(started_at);
         self.longest_read_us = self.longest_read_us.max(latency_us);
         if is_foreground {
-            cx.throttle.record_latency(latency_us);
+            cx.budget.throttle.record_latency(latency_us);
         }
         let operations = std::iter::once(first).chain(others);
         match result.and_then(|stored| decode_cached(stored.unwrap_or_default())) {
@@ -408,7 +411,7 @@ impl ShardStore {
     /// Evicts unused objects that exceed the object cache's limit, after the shard has finished handling an
     /// input.
     pub fn end_step(&mut self, cx: &mut StepContext) {
-        self.cache.evict(cx.cache_memory_bytes().saturating_sub(cx.stats.catch_up_memory_bytes));
+        self.cache.evict(cx.cache_memory_bytes().saturating_sub(self.missed_keys_bytes));
         cx.stats.object_cache_bytes = self.cache.bytes();
         let count_all = || {
             let readable = self.partitions.values().filter(|entry| entry.role() != Role::Dropping);
@@ -416,7 +419,7 @@ impl ShardStore {
         };
         // Check only small rings: with thousands of partitions, this would dominate each step.
         debug_assert!(
-            self.depth > 6 || cx.stats.keys == count_all(),
+            self.depth > 6 || self.counts.keys == count_all(),
             "the key count does not match the partitions"
         );
     }

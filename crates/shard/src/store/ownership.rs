@@ -178,8 +178,7 @@ impl ShardStore {
         let keys = entry.total().count;
         let bytes = entry.bytes();
         cx.commit(vec![row], DurabilityLevel::Synced, Priority::Background);
-        cx.stats.keys -= keys;
-        self.add_bytes(cx, -bytes);
+        self.add_to_counts(cx, -keys.cast_signed(), -bytes);
     }
 
     /// Returns a partition whose rows are waiting to be dropped, if there is one.

@@ -14,8 +14,8 @@ use rand::RngExt;
 use rand::seq::{IndexedRandom, IteratorRandom};
 
 use self::client::{Client, Inbox, Outcome, Step, Transaction, key};
-use super::{Cluster, id_of};
 use super::race::Disturbance;
+use super::{Cluster, id_of};
 use crate::fault::{Fault, FaultSet};
 use crate::history::RuntimeViolation;
 use crate::linearizability::{self, Model, Operation, Verdict};
@@ -277,7 +277,8 @@ impl Cluster {
     fn run_with_failure(&mut self, rng: &mut Rng) {
         let victim = self.owners_of(&key(SHARED_KEYS + rng.random_range(0..NODES)))[0];
         self.run_alone(victim, single(0, Step::Set(MOVED_NUMBER)));
-        let failure = *[Failure::Kill, Failure::Pause, Failure::ShortPause].choose(rng).unwrap_or(&Failure::Kill);
+        let failure =
+            *[Failure::Kill, Failure::Pause, Failure::ShortPause].choose(rng).unwrap_or(&Failure::Kill);
         let aims_from = self.now + rng.random_range(20_000..60_000);
         let mut fails_at = aims_from + if rng.random() { MAX_AIM_US } else { 0 };
         let mut has_failed = false;

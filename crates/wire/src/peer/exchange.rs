@@ -4,7 +4,7 @@ use gramme_object::{Key, MessageObject};
 use gramme_ring::{NodeId, PartitionId, change::LayoutId};
 use gramme_vclock::{Actor, Context, SeenSet};
 
-use super::header::{RangeDigest, ReplyHeader, RequestHeader};
+use super::header::{DiskPressure, RangeDigest, ReplyHeader, RequestHeader};
 use super::strict::PartitionBallots;
 use crate::message::messages;
 
@@ -84,6 +84,9 @@ messages! {
         /// If set, keys with the hash `last` are compared only up to this key.
         pub last_key: Option<Key>,
         pub keys: Vec<ComparedKey>,
+        ;
+        /// The sender's disk pressure. The reply omits the objects that it would reject.
+        pub disk_pressure: DiskPressure => SECOND,
     }
 
     /// The sender's state of one key in a [`CompareRange`].
@@ -93,6 +96,9 @@ messages! {
         pub digest: u128,
         /// The versions that the sender does not need, because it has them or has superseded them.
         pub context: Context,
+        ;
+        /// The size of the key's data if either node is low on disk space, and otherwise 0.
+        pub data_size: u64 => SECOND,
     }
 
     /// The reply to [`CompareRange`].
@@ -109,6 +115,9 @@ messages! {
         /// Whether the replica's anti-entropy reply may be incomplete, because it could not read some rows or
         /// may not count toward quorums.
         pub is_corrupt: bool,
+        ;
+        /// Whether `objects` or `missing_keys` omits keys that one of the nodes has no space for.
+        pub lacks_space: bool => SECOND,
     }
 
     /// A request that asks whether a member still uses any of the given actors, or tells it to retire them
