@@ -29,8 +29,8 @@ const LAYERS: [&[&str]; 15] = [
 ];
 
 /// The crates whose APIs follow semantic versioning. All other libraries are internal.
-pub(crate) const STABLE: [&str; 8] =
-    ["client", "gossip", "log", "merkle", "ring", "server", "transport", "vclock"];
+pub(crate) const STABLE: [&str; 9] =
+    ["client", "gossip", "log", "merkle", "ring", "server", "storage", "transport", "vclock"];
 
 /// The sentence that marks a crate as internal in its README.
 const INTERNAL_NOTICE: &str = "This crate is internal to Gramme.";

@@ -13,7 +13,7 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use gramme_api::{Access, LEAF_BITS, Role, SigningKeys};
 use gramme_ring::{Layout, Member, NodeId, PlanRequest, plan};
-use gramme_storage::{EngineKind, Options, Store};
+use gramme_storage::raw::{EngineKind, Options, Store};
 use gramme_transport::{CertificateAuthority, IssuedCertificate};
 use gramme_wire::client::RingReply;
 

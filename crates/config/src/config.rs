@@ -12,7 +12,7 @@ use gramme_admission::ThrottleConfig;
 use gramme_api::MAX_SHARDS;
 use gramme_gossip::{MAX_ADDRESS_BYTES, MAX_ADDRESSES};
 use gramme_object::limits;
-use gramme_storage::EngineKind;
+use gramme_storage::raw::EngineKind;
 use rustix::io::Errno;
 use toml::de::{DeTable, DeValue};
 

@@ -2,7 +2,7 @@
 
 use gramme_api::NodeTooOld;
 use gramme_base::NewerFormatError;
-use gramme_storage::OpenError;
+use gramme_storage::raw::OpenError;
 
 /// Exit code: the key, user or node does not exist.
 pub const NOT_FOUND: u8 = 1;

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use anyhow::Context;
 use gramme_config::config::Config;
 use gramme_connections::sockets::cannot_listen;
-use gramme_storage::Store;
+use gramme_storage::raw::Store;
 
 /// The time for which startup waits for a previous process to exit. A large process takes seconds to free its
 /// memory.
@@ -62,7 +62,7 @@ fn retry_while_in_use(
 }
 
 fn is_in_use(error: &anyhow::Error) -> bool {
-    let is_locked = matches!(error.downcast_ref(), Some(gramme_storage::OpenError::Locked(_)));
+    let is_locked = matches!(error.downcast_ref(), Some(gramme_storage::raw::OpenError::Locked(_)));
     let io = error.downcast_ref::<std::io::Error>();
     is_locked || io.is_some_and(|io| io.kind() == std::io::ErrorKind::AddrInUse)
 }
@@ -72,7 +72,7 @@ mod tests {
     use std::cell::{Cell, RefCell};
     use std::path::Path;
 
-    use gramme_storage::{EngineKind, Hooks, Options};
+    use gramme_storage::raw::{EngineKind, Hooks, Options};
 
     use super::*;
 

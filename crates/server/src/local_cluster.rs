@@ -21,7 +21,7 @@ use gramme_config::network_partition::NetworkPartition;
 use gramme_config::{certificates, ports};
 use gramme_gossip::MemberState;
 use gramme_runtime::driver::Handle;
-use gramme_storage::EngineKind;
+use gramme_storage::raw::EngineKind;
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot, watch};
 

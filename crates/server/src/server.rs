@@ -24,7 +24,7 @@ use gramme_runtime::driver::{self, ExitReason, StopStage};
 use gramme_runtime::join_server;
 use gramme_runtime::metrics::Rejection;
 use gramme_runtime::node_info::NodeInfo;
-use gramme_storage::{Fault, OpenError, Store};
+use gramme_storage::raw::{Fault, OpenError, Store};
 use gramme_transport::CertificateAuthority;
 use gramme_transport::raw::{Endpoint, TlsServer};
 use tokio::sync::{Notify, mpsc, watch};

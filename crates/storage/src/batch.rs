@@ -105,7 +105,7 @@ pub enum BatchOp {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct WriteBatch {
     /// The lowest cluster version that can read the batch's values, which are opaque to the store. Once the batch
-    /// is committed, the store opens only with an [`Options::supported_version`](crate::Options::supported_version)
+    /// is committed, the store opens only with an [`Options::supported_version`](crate::raw::Options::supported_version)
     /// that is at least as high.
     pub version: ClusterVersion,
     /// The operations of the batch. If two affect the same row, the later one wins.

@@ -3,7 +3,7 @@
 //! Repair destroys the evidence: a copy without the corrupt rows reads without errors, and corrected totals
 //! match. If the process exited at that point, the next open would find an apparently healthy store that
 //! lacks acknowledged writes. The losses are therefore written to this file before any repair. Every open
-//! reports them until [`Store::clear_corruption_marker`](crate::Store::clear_corruption_marker) deletes the
+//! reports them until [`Store::clear_corruption_marker`](crate::raw::Store::clear_corruption_marker) deletes the
 //! file.
 //!
 //! ```text

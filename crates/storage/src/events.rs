@@ -6,7 +6,7 @@ use crate::error::CommitError;
 
 /// A notification that write batches were written, synced or rejected.
 ///
-/// Events arrive in order and use the sequence numbers returned by [`Store::submit`](crate::Store::submit).
+/// Events arrive in order and use the sequence numbers returned by [`Store::submit`](crate::raw::Store::submit).
 /// Batches that are synced immediately are reported only as `Synced`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CommitEvent {

@@ -7,6 +7,7 @@ mod checkpoint;
 mod committer;
 mod compactor;
 mod corruption_marker;
+mod db;
 mod directory;
 mod error;
 mod events;
@@ -19,6 +20,9 @@ mod layers;
 mod manifest;
 mod object_map;
 mod options;
+// Only Gramme uses this module. It is not part of the stable API.
+#[doc(hidden)]
+pub mod raw;
 mod recovery;
 mod rows;
 mod salvage;
@@ -31,25 +35,16 @@ mod unreadable;
 mod verify;
 mod versions;
 
-pub use batch::{BatchOp, Namespace, RowKey, WriteBatch};
-pub use directory::{quarantine_directories, space_shortfall};
-pub use error::{CommitError, OpenError, ReadError};
-pub use events::{CommitEvent, DiskPressure, Event, Hooks};
-pub use gramme_engine::{
-    Engine, EngineError, EngineKind, EngineOp, Fault, MAX_COMPACTION_FILES, max_engine_files,
-};
-pub use index_scan::IndexRange;
-pub use layers::{Layer, Row};
-pub use options::Options;
-pub use recovery::REPAIR_BACKOFF;
-pub use scan::{Page, Range};
-pub use stats::Stats;
-pub use store::{OpenedStore, PartitionRow, ReopenReason, RepairNeed, Store};
-pub use unreadable::UnreadableFile;
-pub use verify::Corruption;
+pub use db::{Batch, Config, Db, Engine, Error, MAX_BATCH_BYTES, MAX_KEY_BYTES, Scan};
 
-// Re-exported because their types appear in public signatures.
+// Re-exported because their types appear in the signatures of `raw`.
+#[doc(hidden)]
 pub use bytes;
+#[doc(hidden)]
 pub use gramme_base;
+#[doc(hidden)]
+pub use gramme_engine;
+#[doc(hidden)]
 pub use gramme_merkle;
+#[doc(hidden)]
 pub use gramme_ring;

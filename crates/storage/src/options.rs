@@ -57,7 +57,7 @@ pub struct Options {
     /// The disk space to keep free in addition to what a checkpoint needs.
     ///
     /// Below this amount, the caller should accept no additional data, below three quarters of it only
-    /// deletes, and below half of it no writes at all ([`Store::disk_pressure`](crate::Store::disk_pressure)).
+    /// deletes, and below half of it no writes at all ([`Store::disk_pressure`](crate::raw::Store::disk_pressure)).
     pub min_free_bytes: u64,
     /// The highest cluster version that the caller can read. A store to which a batch with a higher version was ever
     /// written does not open.

@@ -452,7 +452,7 @@ mod tests {
     use gramme_engine::{EngineKind, scan_prefix};
 
     use super::*;
-    use crate::Options;
+    use crate::raw::Options;
 
     #[test]
     fn replaced_object_leaves_no_chunk_or_marker() {

@@ -162,7 +162,7 @@ impl EngineFiles<'_> {
         let is_affected = |partition: &&PartitionId| {
             let (from, to) = partition.range();
             let record = rows::partition_key(**partition);
-            let [from, to] = [from, to].map(|hash| rows::hash_start_key(crate::Namespace::Data, hash));
+            let [from, to] = [from, to].map(|hash| rows::hash_start_key(crate::raw::Namespace::Data, hash));
             overlaps(&from, &to) || overlaps(&record, &record)
         };
         marker.partitions.extend(self.manifest.totals.keys().filter(is_affected));

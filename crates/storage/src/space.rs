@@ -112,7 +112,7 @@ impl SpacePolicy {
         }
     }
 
-    /// Returns the result of [`Store::gc_urgency`](crate::Store::gc_urgency).
+    /// Returns the result of [`Store::gc_urgency`](crate::raw::Store::gc_urgency).
     pub(crate) fn gc_urgency(&self, sizes: &Sizes) -> NonZeroU64 {
         let for_new_data = spare(sizes).saturating_sub(self.working_space(sizes));
         let ratio = ((sizes.engine.bytes + sizes.buffered) / 4).div_ceil(for_new_data.max(1));

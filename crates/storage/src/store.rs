@@ -339,7 +339,7 @@ impl Store {
 
     /// Submits a write batch and returns its sequence number.
     ///
-    /// Batches are committed in submission order, and [`Hooks::on_commit`](crate::Hooks::on_commit) receives
+    /// Batches are committed in submission order, and [`Hooks::on_commit`](crate::raw::Hooks::on_commit) receives
     /// the results. If `sync` is `true`, the log is synced immediately, otherwise within one second.
     pub fn submit(&self, batch: WriteBatch, sync: bool) -> u64 {
         let mut submissions = self.submissions.lock();
@@ -742,7 +742,7 @@ mod tests {
         let directory = tempfile::tempdir().expect("a temporary directory");
         let path = directory.path().join("data");
         Store::create(&path, [1; 16], &options()).expect("a store");
-        let name = RowKey { namespace: crate::Namespace::Hint(1), hash: 2, key: "k".into() };
+        let name = RowKey { namespace: crate::raw::Namespace::Hint(1), hash: 2, key: "k".into() };
         let row = rows::append_checksum(&name.engine_key(), &[9; 17]);
         let engine =
             EngineKind::default().open(&path.join("engine"), options().engine_sizes()).expect("an engine");

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use common::{TestStore, copy_dir, flip, name, object, tables};
-use gramme_storage::{
+use gramme_storage::raw::{
     BatchOp, Corruption, DiskPressure, EngineKind, Fault, Namespace, Range, Store, WriteBatch,
 };
 
@@ -369,7 +369,7 @@ fn repair_reads_other_tables_only_if_located_ones_are_not_enough() {
         flip(&old, |table| if is_needed { table.len() - 20 } else { table.len() / 2 });
         let opened = fixture.reopen_unchecked();
         assert!(!opened.lost_metadata && !opened.corrupt_partitions.is_empty());
-        let kept = gramme_storage::quarantine_directories(&fixture.path());
+        let kept = gramme_storage::raw::quarantine_directories(&fixture.path());
         let kept = kept.iter().flat_map(|directory| common::files_below(directory));
         assert_eq!(kept.count(), 1 + usize::from(is_needed));
         assert!(!fixture.path().join("SUSPECTS").exists());
@@ -499,7 +499,7 @@ fn repeated_repair_keeps_each_file_once() {
     for _ in 0..3 {
         drop(fixture.reopen_unchecked());
     }
-    let segments = gramme_storage::quarantine_directories(&fixture.path())
+    let segments = gramme_storage::raw::quarantine_directories(&fixture.path())
         .into_iter()
         .filter_map(|kept| fs::metadata(kept.join("log/0000000000000001.log")).ok());
     let inodes = Vec::from_iter(segments.map(|segment| segment.ino()));

@@ -19,7 +19,7 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use common::{CommitWatcher, TestStore, copy_dir, files_below, frames_end, name};
-use gramme_storage::{EngineKind, Options, Store};
+use gramme_storage::raw::{EngineKind, Options, Store};
 
 type ExpectedContents = BTreeMap<Bytes, (u64, Bytes)>;
 

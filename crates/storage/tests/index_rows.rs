@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use common::TestStore;
 use gramme_merkle::Digest;
-use gramme_storage::{BatchOp, EngineKind, IndexRange, Namespace, Range, RowKey};
+use gramme_storage::raw::{BatchOp, EngineKind, IndexRange, Namespace, Range, RowKey};
 use rand::rngs::ChaCha8Rng;
 use rand::{RngExt, SeedableRng};
 use rustix::time::{ClockId, clock_gettime};

@@ -15,7 +15,7 @@ use std::process::{Command, Stdio};
 
 use bytes::Bytes;
 use common::{CommitWatcher, change, layered_value, leaves_of, name, object, options, value};
-use gramme_storage::{EngineKind, Store, WriteBatch};
+use gramme_storage::raw::{EngineKind, Store, WriteBatch};
 
 const DIRECTORY: &str = "GRAMME_TEST_WRITER_DIRECTORY";
 const KEYS: u64 = 50;

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use common::{TestStore, flip, layered_value, name, object, tables};
 use gramme_engine::{EngineSizes, scan_prefix};
 use gramme_merkle::Digest;
-use gramme_storage::{BatchOp, Engine, EngineKind, EngineOp, Layer, Namespace, Range, RowKey};
+use gramme_storage::raw::{BatchOp, Engine, EngineKind, EngineOp, Layer, Namespace, Range, RowKey};
 
 /// The first bytes of the engine keys of objects and of layers.
 const TAG_DATA: u8 = 1;

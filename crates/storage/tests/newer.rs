@@ -7,7 +7,7 @@ use std::path::Path;
 
 use common::{TestStore, files_below, frames_end};
 use gramme_base::ClusterVersion;
-use gramme_storage::{BatchOp, EngineKind, OpenError, WriteBatch};
+use gramme_storage::raw::{BatchOp, EngineKind, OpenError, WriteBatch};
 
 const STORE_ID: [u8; 16] = [7; 16];
 

@@ -8,7 +8,7 @@ use std::fs;
 use common::{TestStore, frames_end, name, object, partition, value};
 use gramme_merkle::{Digest, Leaf};
 use gramme_ring::{KeyHash, PartitionId};
-use gramme_storage::{
+use gramme_storage::raw::{
     BatchOp, CommitError, CommitEvent, DiskPressure, EngineKind, Event, Hooks, Namespace, OpenError, Options,
     Range, RowKey, Store, WriteBatch,
 };

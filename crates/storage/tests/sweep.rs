@@ -21,7 +21,7 @@ use common::{
     CommitWatcher, Leaves, change, copy_dir, flip, layered_value, leaves_of, name, object, patched_value,
     short_of_space, tables,
 };
-use gramme_storage::{BatchOp, EngineKind, OpenedStore, Options, Store, WriteBatch};
+use gramme_storage::raw::{BatchOp, EngineKind, OpenedStore, Options, Store, WriteBatch};
 use rustix::io::Errno;
 
 const KEYS: u64 = 9;

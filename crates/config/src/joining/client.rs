@@ -9,7 +9,7 @@ use anyhow::Context;
 use gramme_api::{NodeTooOld, SigningKeys};
 use gramme_base::NewerFormatError;
 use gramme_ring::NodeId;
-use gramme_storage::Store;
+use gramme_storage::raw::Store;
 use gramme_transport::ConnectError;
 use gramme_transport::raw::{NodeKey, send_join_request};
 use gramme_wire::JoinMessage;

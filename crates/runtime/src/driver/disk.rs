@@ -16,7 +16,7 @@ use gramme_base::ClusterVersion;
 use gramme_object::StoredObject;
 use gramme_ring::{NodeId, PartitionId};
 use gramme_step::{BatchOp, IndexRow, StoredPartition, StoredState};
-use gramme_storage::{
+use gramme_storage::raw::{
     CommitEvent, Hooks, Layer, OpenedStore, ReopenReason, RepairNeed, Row, RowKey, Stats, Store, WriteBatch,
 };
 use gramme_wire::peer::DiskPressure;
@@ -101,7 +101,7 @@ pub(super) struct Disk {
     ///
     /// The following fields hold their size, their highest version, the shard of each batch, and whether any batch
     /// must be synced.
-    rows: Vec<gramme_storage::BatchOp>,
+    rows: Vec<gramme_storage::raw::BatchOp>,
     bytes: u64,
     version: ClusterVersion,
     batches: Vec<usize>,
@@ -135,7 +135,7 @@ pub(super) fn hooks(commits: Arc<Commits>) -> Hooks {
 
 /// Converts the contents of a newly opened store to the replica's initial state.
 pub(crate) fn stored_state(opened: &OpenedStore) -> StoredState {
-    let partition = |row: &gramme_storage::PartitionRow| StoredPartition {
+    let partition = |row: &gramme_storage::raw::PartitionRow| StoredPartition {
         total: row.total,
         record: row.record.clone(),
         deltas: row.deltas.clone(),
@@ -298,10 +298,10 @@ impl Disk {
 
     pub(crate) fn disk_pressure(&self) -> DiskPressure {
         match self.store.disk_pressure() {
-            gramme_storage::DiskPressure::Normal => DiskPressure::Normal,
-            gramme_storage::DiskPressure::Low => DiskPressure::Low,
-            gramme_storage::DiskPressure::Critical => DiskPressure::Critical,
-            gramme_storage::DiskPressure::Full => DiskPressure::Full,
+            gramme_storage::raw::DiskPressure::Normal => DiskPressure::Normal,
+            gramme_storage::raw::DiskPressure::Low => DiskPressure::Low,
+            gramme_storage::raw::DiskPressure::Critical => DiskPressure::Critical,
+            gramme_storage::raw::DiskPressure::Full => DiskPressure::Full,
         }
     }
 
@@ -339,10 +339,10 @@ impl Disk {
     }
 }
 
-pub(super) const fn storage_namespace(namespace: gramme_api::Namespace) -> gramme_storage::Namespace {
+pub(super) const fn storage_namespace(namespace: gramme_api::Namespace) -> gramme_storage::raw::Namespace {
     match namespace {
-        gramme_api::Namespace::Data => gramme_storage::Namespace::Data,
-        gramme_api::Namespace::Hints(target) => gramme_storage::Namespace::Hint(target.0),
+        gramme_api::Namespace::Data => gramme_storage::raw::Namespace::Data,
+        gramme_api::Namespace::Hints(target) => gramme_storage::raw::Namespace::Hint(target.0),
     }
 }
 
@@ -354,7 +354,7 @@ pub(super) fn row_key(hashed_key: &HashedKey) -> RowKey {
 
 /// Converts an index row to its storage key.
 pub(super) fn index_row_key(IndexRow { build, row }: IndexRow) -> RowKey {
-    RowKey { namespace: gramme_storage::Namespace::Index, hash: build, key: row }
+    RowKey { namespace: gramme_storage::raw::Namespace::Index, hash: build, key: row }
 }
 
 /// Converts a row of the store to an object. This validates its layers, which takes too long for a worker thread.
@@ -362,14 +362,14 @@ pub(super) fn stored_object(row: Row) -> StoredObject {
     StoredObject::from_rows(row.value, row.layers)
 }
 
-fn batch_op(change: BatchOp) -> gramme_storage::BatchOp {
+fn batch_op(change: BatchOp) -> gramme_storage::raw::BatchOp {
     match change {
         BatchOp::Object { hashed_key, digest, object, old_layers } => {
             let layers = object.layers().iter().map(|layer| match old_layers.contains(&layer.id) {
                 true => Layer::kept(layer.id, layer.bytes.len()),
                 false => Layer::new(layer.id, layer.bytes.clone()),
             });
-            gramme_storage::BatchOp::PutObject {
+            gramme_storage::raw::BatchOp::PutObject {
                 name: row_key(&hashed_key),
                 digest,
                 value: object.head().clone(),
@@ -377,34 +377,36 @@ fn batch_op(change: BatchOp) -> gramme_storage::BatchOp {
             }
         }
         BatchOp::Removed { hashed_key } => {
-            gramme_storage::BatchOp::DeleteObject { name: row_key(&hashed_key) }
+            gramme_storage::raw::BatchOp::DeleteObject { name: row_key(&hashed_key) }
         }
-        BatchOp::IndexRow(row) => gramme_storage::BatchOp::PutObject {
+        BatchOp::IndexRow(row) => gramme_storage::raw::BatchOp::PutObject {
             name: index_row_key(row),
             digest: gramme_storage::gramme_merkle::Digest::EMPTY,
             value: Bytes::new(),
             layers: Box::default(),
         },
-        BatchOp::IndexRowRemoved(row) => gramme_storage::BatchOp::DeleteObject { name: index_row_key(row) },
+        BatchOp::IndexRowRemoved(row) => {
+            gramme_storage::raw::BatchOp::DeleteObject { name: index_row_key(row) }
+        }
         BatchOp::Leaf { partition, number, leaf } => {
-            gramme_storage::BatchOp::Leaf { partition, number, leaf }
+            gramme_storage::raw::BatchOp::Leaf { partition, number, leaf }
         }
         BatchOp::Partition { partition, total, record } => {
-            gramme_storage::BatchOp::Partition { partition, total, record }
+            gramme_storage::raw::BatchOp::Partition { partition, total, record }
         }
         BatchOp::Delta { partition, total, delta } => {
-            gramme_storage::BatchOp::PartitionDelta { partition, total, delta }
+            gramme_storage::raw::BatchOp::PartitionDelta { partition, total, delta }
         }
-        BatchOp::Meta { name, value } => gramme_storage::BatchOp::Meta { name, value },
-        BatchOp::Split { partition } => gramme_storage::BatchOp::Split { partition },
-        BatchOp::TestNext => gramme_storage::BatchOp::TestNext,
+        BatchOp::Meta { name, value } => gramme_storage::raw::BatchOp::Meta { name, value },
+        BatchOp::Split { partition } => gramme_storage::raw::BatchOp::Split { partition },
+        BatchOp::TestNext => gramme_storage::raw::BatchOp::TestNext,
     }
 }
 
 #[cfg(test)]
 mod tests {
     use futures_util::FutureExt;
-    use gramme_storage::{EngineKind, Options};
+    use gramme_storage::raw::{EngineKind, Options};
 
     use super::*;
 

@@ -22,7 +22,7 @@ use gramme_config::certificates;
 use gramme_config::config::Config;
 use gramme_config::ring_file::RingFile;
 use gramme_ring::NodeId;
-use gramme_storage::{
+use gramme_storage::raw::{
     Fault, OpenError, OpenedStore, Options, REPAIR_BACKOFF, RepairNeed, Store, UnreadableFile,
     quarantine_directories, space_shortfall,
 };

@@ -111,7 +111,7 @@ pub struct Shared {
 #[derive(Clone, Copy, Debug, Default)]
 pub struct StatsSnapshot {
     pub replica: gramme_api::Stats,
-    pub(crate) storage: gramme_storage::Stats,
+    pub(crate) storage: gramme_storage::raw::Stats,
 }
 
 impl Shared {
@@ -184,7 +184,7 @@ impl Shared {
     pub(super) fn publish(
         &self,
         mut replica: gramme_api::Stats,
-        storage: gramme_storage::Stats,
+        storage: gramme_storage::raw::Stats,
         is_ready: bool,
     ) {
         replica.requests_overloaded += self.overloads.load(Ordering::Relaxed);

@@ -13,7 +13,7 @@ use gramme_base::debug_panic;
 use gramme_config::config::AUDIT_TARGET;
 use gramme_ring::NodeId;
 use gramme_step::{Effect, Input};
-use gramme_storage::ReopenReason;
+use gramme_storage::raw::ReopenReason;
 use gramme_transport::Role;
 use gramme_transport::raw::{
     Connection, ConnectionEvent, ConnectionId, EXPIRED_REASON, Endpoint, Frame, Kind, Protocol,

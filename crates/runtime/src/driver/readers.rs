@@ -26,7 +26,7 @@ use gramme_api::{HashedKey, Namespace};
 use gramme_object::Key;
 use gramme_ring::KeyHash;
 use gramme_step::{IndexPage, IndexRead, IndexRow, Input, LoadFailed, ScanPage, ScanRange};
-use gramme_storage::{IndexRange, Range, ReadError, RowKey, Store};
+use gramme_storage::raw::{IndexRange, Range, ReadError, RowKey, Store};
 use gramme_wire::peer::Priority;
 use parking_lot::Mutex;
 use rustix::time::{ClockId, clock_gettime};
@@ -620,7 +620,7 @@ mod tests {
     use std::sync::mpsc;
 
     use gramme_ring::PartitionId;
-    use gramme_storage::{EngineKind, Hooks, Options};
+    use gramme_storage::raw::{EngineKind, Hooks, Options};
 
     use super::*;
 

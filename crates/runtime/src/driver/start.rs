@@ -20,7 +20,7 @@ use gramme_object::{DecodeError, limits};
 use gramme_replica::{Replica, StartError};
 use gramme_ring::{NodeId, Partitioner};
 use gramme_step::{Limits, Now};
-use gramme_storage::Options;
+use gramme_storage::raw::Options;
 use gramme_transport::raw::{ConnectionEvent, Endpoint, JoinRequest, RuntimePool};
 use gramme_transport::{Credentials, Role};
 use gramme_wire::client::RingReply;
@@ -157,12 +157,12 @@ pub(super) fn prepare(config: &Config, env: Environment) -> anyhow::Result<Prepa
     let credentials = certificates::read(config)?;
     let node = node_id_from_cert(config, &credentials, &ring)?;
     let budget = MemoryBudget::from_config(config)?;
-    let store_files = gramme_storage::max_engine_files() + gramme_storage::MAX_COMPACTION_FILES;
+    let store_files = gramme_storage::raw::max_engine_files() + gramme_storage::raw::MAX_COMPACTION_FILES;
     let connections = max_connections(config.max_connections, budget.connections, store_files);
     let shared = Arc::new(Shared::new(ring.clone(), config, budget, connections));
     let initial_depth = Some(ring.layout.depth() - ring.layout.splits());
     // A row in the format of a later version is not corrupt.
-    let is_intact: fn(gramme_storage::Row) -> bool =
+    let is_intact: fn(gramme_storage::raw::Row) -> bool =
         |row| !disk::stored_object(row).decode().is_err_and(DecodeError::is_corruption);
     let options = storage_options(config);
     let buffer_bytes = budget.buffer;
@@ -262,7 +262,7 @@ impl MainWorker {
     /// request queues and disk readers.
     fn start(
         config: gramme_step::Config,
-        opened: gramme_storage::OpenedStore,
+        opened: gramme_storage::raw::OpenedStore,
         shared: Arc<Shared>,
         env: Environment,
         settings: &Config,
@@ -491,7 +491,7 @@ pub(super) async fn drive(
 }
 
 /// Opens the store, and logs any corrupt partitions.
-fn open(options: Options, shared: &Arc<Shared>) -> anyhow::Result<gramme_storage::OpenedStore> {
+fn open(options: Options, shared: &Arc<Shared>) -> anyhow::Result<gramme_storage::raw::OpenedStore> {
     let started_at = Instant::now();
     let opened = disk_monitor::open_store(shared, options)?;
     // Log one line regardless of the number of partitions.
@@ -503,7 +503,7 @@ fn open(options: Options, shared: &Arc<Shared>) -> anyhow::Result<gramme_storage
     let elapsed_ms = started_at.elapsed().as_millis() as u64;
     let corrupt = opened.corrupt_partitions.len();
     tracing::info!(keys, elapsed_ms, corrupt, "opened the store");
-    if opened.store.engine() == gramme_storage::EngineKind::Sled {
+    if opened.store.engine() == gramme_storage::raw::EngineKind::Sled {
         tracing::warn!(
             "the engine sled can lose this node's data after a read error at startup, can hang after a failed write, and \
              never shrinks its files; use the default engine in production"

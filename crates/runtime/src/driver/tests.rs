@@ -23,7 +23,7 @@ use gramme_index::{IndexName, Query};
 use gramme_object::{Command, Content, Expiry, Key, WriteOp};
 use gramme_quorum::{GetOptions, PutError, PutOptions, Quorum};
 use gramme_ring::NodeId;
-use gramme_storage::EngineKind;
+use gramme_storage::raw::EngineKind;
 use gramme_transport::raw::{Connection, ConnectionEvent, Endpoint, Frame, Kind, Protocol};
 use gramme_transport::sim::{Conditions, SimNetwork, TraceEntry};
 use gramme_transport::{CertificateAuthority, Credentials};

@@ -211,7 +211,7 @@ mod tests {
         };
         [
             replica.metrics(),
-            gramme_storage::Stats::default().metrics(),
+            gramme_storage::raw::Stats::default().metrics(),
             gramme_pubsub::Stats::default().metrics(),
             process.metrics(),
         ]

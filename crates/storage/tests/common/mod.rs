@@ -9,7 +9,7 @@ use std::sync::{Arc, Condvar, Mutex};
 use bytes::Bytes;
 use gramme_merkle::{Digest, Leaf, leaf_of};
 use gramme_ring::{KeyHash, PartitionId};
-use gramme_storage::{
+use gramme_storage::raw::{
     BatchOp, CommitError, CommitEvent, EngineKind, Event, Hooks, Layer, Namespace, OpenError, OpenedStore,
     Options, ReadError, RowKey, Store, WriteBatch,
 };
