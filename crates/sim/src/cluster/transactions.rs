@@ -322,10 +322,9 @@ impl Cluster {
             }
             self.advance();
         }
-        self.assert_nothing_lost((victim + 1) % NODES);
-        if failure != Failure::ShortPause && self.now >= fails_at + OUTAGE_US {
-            let description = "the locks of a failed node have lasted until it returned".to_owned();
-            self.record_violation(RuntimeViolation::NoProgress(description));
+        // A short pause ends about now, which resets the node's connections.
+        if failure != Failure::ShortPause {
+            self.assert_unlocked_before((victim + 1) % NODES, fails_at + OUTAGE_US);
         }
         while self.now < fails_at + OUTAGE_US + 3_000_000 || movers[victim].is_some() {
             self.poll(&mut movers[victim]);
@@ -355,6 +354,15 @@ impl Cluster {
             let description =
                 format!("a failed node affected a request that should return {expected}: {finished:?}");
             self.record_violation(RuntimeViolation::Unavailable(description));
+        }
+    }
+
+    /// Checks that the locks of a failed node end before it returns at `returns_at`.
+    fn assert_unlocked_before(&mut self, node: usize, returns_at: u64) {
+        self.assert_nothing_lost(node);
+        if self.now >= returns_at {
+            let description = "the locks of a failed node have lasted until it returned".to_owned();
+            self.record_violation(RuntimeViolation::NoProgress(description));
         }
     }
 
