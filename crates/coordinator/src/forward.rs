@@ -348,7 +348,10 @@ impl Coordinator {
         let cx = &mut *local.cx;
         let Some(forward) = self.forwards.get_mut(id) else { return debug_panic!("the put has ended") };
         if forward.remaining_us(cx) <= 2 * forward.backoff_us.delay() {
-            return self.complete_forward(cx, id, Err(not_coordinator(owner)));
+            // Any other error would let the barrier's read bypass a coordinator that is only slow.
+            let error =
+                if forward.put.order.is_barrier() { PutError::Overloaded } else { not_coordinator(owner) };
+            return self.complete_forward(cx, id, Err(error));
         }
         cx.stats.puts_awaited_coordinator +=
             u64::from(forward.backoff_us == BACKOFF_US && !forward.put.order.is_barrier());

@@ -148,7 +148,8 @@ fn regression_seeds_of_transactions_are_linearizable() {
         // A node with a stalled disk stopped owning a locked key, and the write ran later at the next owner.
         701_337,
         // A read of several keys waited in vain for a handover from a stalled disk, and then skipped its locks.
-        711_368,
+        711_368, // The same wait ended with a read of one key from any quorum.
+        741_419,
     ];
     for seed in found {
         let settings = Settings { is_transactions_only: true, ..Settings::from_seed(seed, 5_000) };
