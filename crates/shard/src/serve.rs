@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use gramme_api::{HashedKey, Namespace, ScanBound, digest_of};
-use gramme_base::planted;
+use gramme_base::{ClusterVersion, planted};
 use gramme_object::{DecodeError, IncomingObject, Key, MessageObject, OutgoingObject, ReplyObject, limits};
 use gramme_ring::change::LayoutId;
 use gramme_ring::{KeyHash, NodeId, PartitionId};
@@ -607,7 +607,8 @@ impl ShardContext<'_> {
     /// Returns the disk pressure by which the rows of `partition` are selected for this node. A recovery has a reserve.
     pub fn pressure_for_repairs(&self, partition: PartitionId) -> DiskPressure {
         let is_recovering = self.store.check_eligible(partition) == Err(Ineligible::Recovering);
-        if is_recovering { DiskPressure::Normal } else { self.cx.disk_pressure }
+        let is_upgraded = self.cluster.map.layout().cluster_version() >= ClusterVersion::SECOND;
+        if is_recovering || !is_upgraded { DiskPressure::Normal } else { self.cx.disk_pressure }
     }
 
     fn respond_compare_range(

@@ -588,11 +588,7 @@ impl AntiEntropy {
         local.cx.stats.anti_entropy_compared_bytes += bytes;
         comparison.rows = page.rows;
         let is_upgraded = local.cluster.map.layout().cluster_version() >= ClusterVersion::SECOND;
-        let disk_pressure = if is_upgraded {
-            local.pressure_for_repairs(comparison.range.partition)
-        } else {
-            DiskPressure::Normal
-        };
+        let disk_pressure = local.pressure_for_repairs(comparison.range.partition);
         let has_sizes =
             disk_pressure != DiskPressure::Normal || is_upgraded && local.cluster.peers.is_low_on_space(peer);
         let keys = comparison.rows.iter().filter_map(|row| compared_key(row, has_sizes)).collect();

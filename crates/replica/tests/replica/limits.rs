@@ -195,8 +195,18 @@ fn compare(harness: &mut Harness, disk_pressure: DiskPressure, data_size: Option
 }
 
 #[test]
-fn comparison_omits_rows_that_their_recipient_would_reject() {
+fn full_node_omits_nothing_from_comparison_before_upgrade() {
     let mut harness = harness(3);
+    harness.step(Input::DiskPressure(DiskPressure::Full));
+    let reply = compare(&mut harness, DiskPressure::Normal, Some(0));
+    assert!(reply.missing_keys.len() == 1 && !reply.lacks_space);
+}
+
+#[test]
+fn comparison_omits_rows_that_their_recipient_would_reject() {
+    let layout = config(3, LIMITS).layout.with_cluster_version(gramme_base::ClusterVersion::SECOND);
+    let mut harness = start_with_layout(layout, StoredState::default());
+    harness.verify_startup();
     harness.put(1, client_put(&"v".repeat(1_000)));
     harness.commit_all();
     for (pressure, their_size, is_sent) in [
