@@ -94,18 +94,6 @@ fn mostly_strict_seeds_violate_no_invariant() {
     assert_strict_keys_checked(&stats);
 }
 
-#[test]
-#[ignore = "slow; run by `cargo xtask test --full`"]
-fn transactions_of_regression_seeds_violate_no_invariant() {
-    // In seed 260, the planned stop of one coordinator once ended the locks at another. In seed 333, the value that a read fetched
-    // later was taken for unchanged.
-    for seed in [260, 333, 1_388, 1_392] {
-        let settings = Settings { is_transactions_only: true, ..Settings::from_seed(seed, 0) };
-        let result = run_and_check(settings);
-        assert!(result.violations.is_empty(), "{:?}\nreplay: {}", result.violations, settings.command());
-    }
-}
-
 fn assert_strict_keys_checked(stats: &RecoveryStats) {
     assert!(stats.strict_linearized > 5_000, "too few strict operations were checked: {stats}");
     assert!(
@@ -141,6 +129,11 @@ fn regression_seeds_violate_no_invariant() {
 #[ignore = "slow; run by `cargo xtask test --full`"]
 fn regression_seeds_of_transactions_are_linearizable() {
     let found = [
+        // The planned stop of one coordinator ended the locks at another.
+        260, // The value that a read fetched later was taken for unchanged.
+        333,
+        // A request for locks that a stopping node did not answer ran without them, and a read waited for a silent node.
+        1_388, 1_392,
         // A fallback completed the quorum of a write, and a node that could not reach the coordinator read the other owners.
         700_270,
         // A write that had released its lock met a full disk queue, and lost its place.

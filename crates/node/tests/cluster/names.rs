@@ -68,23 +68,38 @@ fn database_with_only_strict_keys_is_not_empty() -> anyhow::Result<()> {
     })
 }
 
-#[test]
-fn hidden_plain_key_is_reached_only_on_request() -> anyhow::Result<()> {
-    supervise!();
-    let cluster = TestCluster::builder(3).proxy().start()?;
-    let run = |command: &str, code, part| expect(&cluster, command, code, part);
+/// Writes `lock` at an isolated node, and makes that name strict after the healing. Returns `false` if repair was faster, so that
+/// the change has found the key.
+fn try_to_hide_key(cluster: &TestCluster) -> anyhow::Result<bool> {
     let node = cluster.http(0);
-    run("props 0 r=1 w=1", 0, "")?;
     let mut isolated = RawClient::connect(cluster.redis(2))?;
     cluster.separate(&[2], PathFaults { is_blocked: true, ..PathFaults::default() });
     node.wait_until_peers_down(1)?;
     cluster.http(2).wait_until_peers_down(2)?;
     isolated.expect("SET lock outdated", "+OK|")?;
-    // The change misses that key, and takes effect although one node does not acknowledge it.
-    ensure!(set_strict_keys(&node, "lock").is_err());
     cluster.separate(&[2], PathFaults::default());
+    let mut is_hidden = false;
+    wait_for("all nodes respond to the change", || match set_strict_keys(&node, "lock") {
+        Ok(()) => {
+            is_hidden = true;
+            true
+        }
+        Err(error) => error.to_string().contains("would become strict"),
+    })?;
     cluster.wait_until_stable()?;
-    wait_for("all nodes have the pattern", || set_strict_keys(&node, "lock").is_ok())?;
+    if !is_hidden {
+        RawClient::connect(cluster.redis(0))?.query("DEL lock")?;
+    }
+    Ok(is_hidden)
+}
+
+#[test]
+fn hidden_plain_key_is_reached_only_on_request() -> anyhow::Result<()> {
+    supervise!();
+    let cluster = TestCluster::builder(3).proxy().start()?;
+    let run = |command: &str, code, part| expect(&cluster, command, code, part);
+    run("props 0 r=1 w=1", 0, "")?;
+    while !try_to_hide_key(&cluster)? {}
     run("props 0 r=all w=all", 0, "")?;
 
     run("get 0/lock --hidden", 0, "outdated")?;
