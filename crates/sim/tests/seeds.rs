@@ -129,9 +129,9 @@ fn regression_seeds_violate_no_invariant() {
 #[ignore = "slow; run by `cargo xtask test --full`"]
 fn regression_seeds_of_transactions_are_linearizable() {
     let found = [
-        // The planned stop of one coordinator ended the locks at another.
-        260, // The value that a read fetched later was taken for unchanged.
-        333,
+        // The planned stop of one coordinator ended the locks at another, and a value that a read fetched later was taken for
+        // unchanged.
+        260, 333,
         // A request for locks that a stopping node did not answer ran without them, and a read waited for a silent node.
         1_388, 1_392,
         // A fallback completed the quorum of a write, and a node that could not reach the coordinator read the other owners.
@@ -140,9 +140,8 @@ fn regression_seeds_of_transactions_are_linearizable() {
         700_451,
         // A node with a stalled disk stopped owning a locked key, and the write ran later at the next owner.
         701_337,
-        // A read of several keys waited in vain for a handover from a stalled disk, and then skipped its locks.
-        711_368, // The same wait ended with a read of one key from any quorum.
-        741_419,
+        // A read waited in vain for a handover from a stalled disk, and then skipped its locks or used any quorum.
+        711_368, 741_419,
     ];
     for seed in found {
         let settings = Settings { is_transactions_only: true, ..Settings::from_seed(seed, 5_000) };
