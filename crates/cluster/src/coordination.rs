@@ -107,7 +107,7 @@ struct InFlight {
 
 /// The exchange of states with one peer.
 #[derive(Debug, Default)]
-struct Link {
+struct PeerCoordination {
     route: Route,
     is_connected: bool,
     is_alive: bool,
@@ -133,7 +133,7 @@ struct Lossy {
     since: Instant,
 }
 
-impl Link {
+impl PeerCoordination {
     /// Returns the sequence number of the latest state of this node's process that the peer has acknowledged.
     fn acked(&self, cx: &StepContext) -> Option<u64> {
         let acked = self.received.as_ref()?.acked;
@@ -224,10 +224,10 @@ fn min_owners_by_zone(layout: &Layout) -> BTreeMap<String, usize> {
 #[derive(Debug)]
 pub struct Coordination {
     phase: Phase,
-    links: BTreeMap<NodeId, Link>,
+    links: BTreeMap<NodeId, PeerCoordination>,
     witnesses: Vec<NodeId>,
-    /// Whether this node has reached an [established](Link::is_established) peer. Before that, it cannot tell a member that has
-    /// failed from one that has yet to connect.
+    /// Whether this node has reached an [established](PeerCoordination::is_established) peer. Before that, it cannot tell a
+    /// member that has failed from one that has yet to connect.
     has_had_witness: bool,
     /// The view from which the links and witnesses were derived, or `None` if a peer's phase has changed since.
     view: Option<View>,
@@ -282,7 +282,7 @@ impl Coordination {
 
     /// Returns `true` if this node is stopping, and every peer that it reaches has taken over and sends it no more puts.
     pub fn has_handed_over(&self, cx: &StepContext) -> bool {
-        let is_released = |link: &Link| {
+        let is_released = |link: &PeerCoordination| {
             link.state.claim == Claim::Nothing
                 && link.has_acked(cx, link.sequence)
                 && link.peer_state().is_some_and(|state| !state.awaits_reply)
@@ -302,7 +302,7 @@ impl Coordination {
 
     /// Returns `true` if `peer` last said that this node's network is degraded. It then claims this node's keys.
     pub(crate) fn is_considered_lossy_by(&self, cx: &StepContext, peer: NodeId) -> bool {
-        let state = self.links.get(&peer).and_then(Link::peer_state);
+        let state = self.links.get(&peer).and_then(PeerCoordination::peer_state);
         state.is_some_and(|state| state.lossy_process == Some(cx.process))
     }
 
@@ -360,7 +360,7 @@ impl Coordination {
         if self.view.replace(view) != Some(view) {
             self.update_links(cx.local_id(), layout, peers);
             self.witnesses = self.choose_witnesses(cx, layout);
-            if !self.has_had_witness && self.links.values().any(Link::is_established) {
+            if !self.has_had_witness && self.links.values().any(PeerCoordination::is_established) {
                 self.has_had_witness = true;
                 // However late the peer has connected, it needs time to report.
                 for link in self.links.values_mut() {
@@ -368,7 +368,7 @@ impl Coordination {
                 }
             }
         }
-        let indirect = |(&node, link): (&NodeId, &Link)| {
+        let indirect = |(&node, link): (&NodeId, &PeerCoordination)| {
             if !link.is_alive {
                 return Some((node, self.find_relay(node)));
             }
@@ -474,8 +474,9 @@ impl Coordination {
 
     fn update_phase(&mut self, cx: &StepContext, is_eligible: bool, is_degraded: bool) {
         // An owner that this node has not connected to may still be coordinating its keys.
-        let is_connected =
-            |link: &Link| link.route.path == Path::None || link.is_direct() && link.has_acked(cx, 0);
+        let is_connected = |link: &PeerCoordination| {
+            link.route.path == Path::None || link.is_direct() && link.has_acked(cx, 0)
+        };
         let is_connecting = self.phase == Phase::Starting && is_eligible;
         let is_overdue =
             has_lasted(&mut self.connecting_since, is_connecting, cx.now.monotonic, CONNECT_TIMEOUT_US);
@@ -537,7 +538,7 @@ impl Coordination {
         };
         let unreachable: Vec<NodeId> =
             self.links.iter().filter(|(_, link)| !link.is_direct()).map(|(node, _)| *node).collect();
-        let state_toward = |(node, link): (&NodeId, &Link)| {
+        let state_toward = |(node, link): (&NodeId, &PeerCoordination)| {
             let claim = self.claim_toward(link.route);
             let covers_zone = is_in(&covered_zones, *node) && is_in(&reached_zones, *node);
             let relay = |(member, sequence): (&NodeId, &u64)| {

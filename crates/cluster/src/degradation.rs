@@ -20,12 +20,11 @@
 
 use std::collections::BTreeMap;
 
-use gramme_gossip::MemberState;
 use gramme_ring::{Member, NodeId};
 use gramme_step::{Instant, StepContext};
 use gramme_wire::peer::{Degradation, LatencyReport, SlowLink};
 
-use crate::ClusterState;
+use crate::{ClusterState, ProbeSamples};
 
 /// The number of recent samples by which a resource is judged.
 const WINDOW: usize = 5;
@@ -54,8 +53,8 @@ pub struct LatencySamples {
     /// The age of the oldest unfinished write.
     pub pending_write_us: u64,
     pub read_us: u64,
-    /// The delay of each probed link beyond what its distance explains.
-    pub links_us: BTreeMap<NodeId, u64>,
+    /// The round trips of each probed link.
+    pub probes: BTreeMap<NodeId, ProbeSamples>,
     /// Whether the node has served a request.
     pub is_active: bool,
 }
@@ -135,7 +134,7 @@ fn limit_us(floor_us: u64, other_us: u64) -> u64 {
 
 /// The link to one process of a member.
 #[derive(Debug)]
-struct Link {
+struct LinkHistory {
     process: u64,
     resource: Resource,
 }
@@ -148,7 +147,7 @@ pub(crate) struct LatencyMonitor {
     /// its next write has only just begun.
     last_write_us: u64,
     reads: Resource,
-    links: BTreeMap<NodeId, Link>,
+    links: BTreeMap<NodeId, LinkHistory>,
     report: Option<LatencyReport>,
 }
 
@@ -222,6 +221,7 @@ impl ClusterState {
     }
 
     fn judge_links(&mut self, cx: &StepContext, samples: &LatencySamples, is_needed: bool) {
+        let delays_us = self.links.record_probes(&samples.probes);
         let mut previous = std::mem::take(&mut self.latencies.links);
         let mut worst_of_alive = Vec::new();
         for node in self.map.others(cx.local_id()) {
@@ -230,14 +230,14 @@ impl ClusterState {
             };
             let known = previous.remove(&node).filter(|link| link.process == process);
             let mut resource = known.map(|link| link.resource).unwrap_or_default();
-            if self.peers.state(node) == MemberState::Alive {
-                resource.record(samples.links_us.get(&node).copied().unwrap_or(0));
+            if self.link(node).is_alive() {
+                resource.record(delays_us.get(&node).copied().unwrap_or(0));
                 worst_of_alive.push((node, resource.worst_us()));
             } else {
                 // Under heavy packet loss, a peer alternates between silence and a few timely responses.
                 resource.record(u64::MAX);
             }
-            self.latencies.links.insert(node, Link { process, resource });
+            self.latencies.links.insert(node, LinkHistory { process, resource });
         }
         for (node, link) in &mut self.latencies.links {
             let others = worst_of_alive.iter().filter(|(other, _)| other != node);

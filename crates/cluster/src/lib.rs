@@ -6,6 +6,7 @@ mod clock;
 mod coordination;
 mod degradation;
 mod layout_sync;
+mod link;
 mod members;
 mod metadata_update;
 mod partition_map;
@@ -29,6 +30,7 @@ pub use clock::ClockMonitor;
 pub use coordination::{Coordination, Path, Route};
 pub use degradation::LatencySamples;
 pub use layout_sync::{LAYOUT, LayoutSync};
+pub use link::{Link, Links, ProbeSamples};
 pub use members::Members;
 pub use partition_map::{PartitionMap, QuorumSpec};
 pub use peers::{HEARTBEAT_TTL_US, Peers};
@@ -66,6 +68,7 @@ pub struct ClusterState {
     pub members: Members,
     pub layouts: LayoutSync,
     pub peers: Peers,
+    pub links: Links,
     pub coordination: Coordination,
     latencies: LatencyMonitor,
     updates: PendingUpdates,
@@ -74,6 +77,7 @@ pub struct ClusterState {
 impl ClusterState {
     /// Creates the cluster state from the components loaded at startup.
     pub fn new(
+        local_id: NodeId,
         map: PartitionMap,
         buckets: Buckets,
         rollback_detector: RollbackDetector,
@@ -94,10 +98,16 @@ impl ClusterState {
             members,
             layouts,
             peers,
+            links: Links::new(local_id),
             coordination,
             latencies: LatencyMonitor::default(),
             updates,
         }
+    }
+
+    /// Returns how far and how usable `node` is. It may be the local node.
+    pub fn link(&self, node: NodeId) -> Link<'_> {
+        Link::new(node, &self.links, &self.peers, self.map.layout())
     }
 
     /// Passes the `strict_keys` properties and the user accounts to the runtime that drives the node's state

@@ -18,7 +18,6 @@ use gramme_api::{
     ClientGet, ExportPage, ExportSources, GetResult, HashedKey, Job, LeafDigests, Response, ScanBound,
 };
 use gramme_base::debug_panic;
-use gramme_gossip::MemberState;
 use gramme_object::{Key, MessageObject};
 use gramme_quorum::{GetError, GetOptions, Quorum, QuorumNotMet, ReplicaError};
 use gramme_ring::{NodeId, PartitionId};
@@ -94,7 +93,7 @@ impl Coordinator {
         };
         let id = self.exports.insert(local.cx, deadline, self.memory.acquire(0), export).id();
         for owner in owners {
-            if owner == local.cx.local_id() || local.cluster.peers.state(owner) == MemberState::Alive {
+            if local.cluster.link(owner).is_alive() {
                 send_request(local, owner, id, request.clone());
             } else {
                 self.on_export_outcome(local, id, owner, Err(ReplicaError::Down));

@@ -6,7 +6,6 @@
 //! load would cascade from node to node.
 
 use gramme_cluster::ClusterState;
-use gramme_gossip::MemberState;
 use gramme_quorum::ReplicaPosition;
 use gramme_ring::{NodeId, PartitionId};
 use gramme_shard::ShardContext;
@@ -56,11 +55,12 @@ pub(crate) fn assign_fallback(
     request: &mut impl QuorumRequest,
     position: ReplicaPosition,
 ) -> Option<NodeId> {
-    let ShardContext { cx, cluster, .. } = local;
+    let cluster = local.cluster;
     let fallbacks = cluster.map.fallbacks(partition);
-    let is_alive = |id: NodeId| id == cx.local_id() || cluster.peers.state(id) == MemberState::Alive;
-    let mut unused =
-        fallbacks.iter().copied().filter(|&id| is_alive(id) && request.position_of(id).is_none());
+    let mut unused = fallbacks
+        .iter()
+        .copied()
+        .filter(|&id| cluster.link(id).is_alive() && request.position_of(id).is_none());
     let next = unused.clone().find(|&id| !cluster.peers.is_degraded(id)).or_else(|| unused.next())?;
     request.assign_fallback(position, next).then_some(next)
 }
@@ -73,11 +73,9 @@ pub(crate) fn assign_fallbacks_for_unreachable(
     request: &mut impl QuorumRequest,
     own_position: Option<ReplicaPosition>,
 ) {
-    let local_id = local.cx.local_id();
-    let cluster = &local.cluster;
-    let owners = cluster.map.all_owners(partition).filter(|&owner| owner != local_id);
+    let cluster = local.cluster;
     let unresponsive: Vec<_> =
-        owners.filter(|&owner| cluster.peers.state(owner) != MemberState::Alive).collect();
+        cluster.map.all_owners(partition).filter(|&owner| !cluster.link(owner).is_alive()).collect();
     for owner in unresponsive {
         if let Some(position) = request.position_of(owner).filter(|position| Some(*position) != own_position)
         {

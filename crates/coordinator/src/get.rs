@@ -14,7 +14,6 @@ use bytes::Bytes;
 use gramme_api::{BucketProperties, ClientGet, CommandOrdering, GetResult, HashedKey, Response};
 use gramme_base::{Backoff, debug_panic, planted};
 use gramme_cluster::{ClusterState, QuorumSpec};
-use gramme_gossip::MemberState;
 use gramme_object::{Excerpt, Key, MessageObject, Object, OutgoingObject, Projection, ReadObject, limits};
 use gramme_quorum::{
     DotQuery, GetAction, GetError, GetFsm, GetOptions, GetReply, ReplicaError, ReplicaSet, ReplyExtras,
@@ -599,9 +598,7 @@ impl Coordinator {
         let mut observers = Vec::new();
         if get.sloppy && !std::mem::replace(&mut get.includes_fallbacks, true) {
             let all = local.cluster.map.fallbacks(get.hashed_key.partition);
-            let local_id = local.cx.local_id();
-            let is_alive =
-                |node: &NodeId| *node == local_id || local.cluster.peers.state(*node) == MemberState::Alive;
+            let is_alive = |node: &NodeId| local.cluster.link(*node).is_alive();
             let candidates = all.iter().copied().filter(is_alive).take(MAX_OBSERVERS);
             observers.extend(candidates.filter(|&node| get.fsm.add_observer(node)));
         }
@@ -790,7 +787,7 @@ impl Coordinator {
         let counts = to_replica_error(reply.header.status).is_none();
         let now = local.cx.now.monotonic;
         if reply.header.status != ReplicaStatus::Busy {
-            self.read_router.on_reply(now, &get.route, &get.fsm, from, counts);
+            self.read_router.on_reply(local, &get.route, &get.fsm, from, counts);
         }
         let is_coordinator = get.is_awaiting_coordinator(from);
         if is_coordinator && !counts {

@@ -8,9 +8,9 @@
 //! owners, as do the gets of an owner that has probably missed writes. The samples are also how an owner that
 //! was late gets chosen again.
 //!
-//! The link to a distant owner is slow, and may be congested. A hedge to such an owner waits for its round trip, and gets
-//! do not query it only to repair it. If only a distant owner can replace a late or degraded one, gets query all owners, and
-//! use the first replies.
+//! The link to a [distant](gramme_cluster::Link::is_distant) owner is slow, and may be congested. A hedge to such an owner
+//! waits for its round trip, and gets do not query it only to repair it. If only a distant owner can replace a late or degraded
+//! one, gets query all owners, and use the first replies.
 //!
 //! Almost all gets finish before their hedge is due, so a timer for each would only cause wakeups. A shard has
 //! one hedge timer instead. It is never canceled, and under load it fires once per hedge delay.
@@ -24,8 +24,7 @@ use gramme_cluster::ClusterState;
 use gramme_quorum::{GetFsm, ReplicaSet};
 use gramme_ring::{NodeId, PartitionId};
 use gramme_shard::ShardContext;
-use gramme_step::{Instant, StepContext, Timer};
-use gramme_wire::peer::Degradation;
+use gramme_step::{Instant, ReadPath, ShardEvent, StepContext, Timer};
 
 use crate::get::CheckedGet;
 
@@ -37,9 +36,6 @@ const MAX_HEDGE_DELAY_US: u64 = 500_000;
 /// The resolution at which latencies are compared, in microseconds. Owners that are about equally fast are
 /// chosen in the order of the preference list, which spreads the load.
 const LATENCY_STEP_US: u64 = 1_000;
-/// The round-trip time from which an owner in another zone is distant, in microseconds. Even a late reply from the local
-/// zone usually arrives earlier.
-const DISTANT_US: u64 = 2 * MIN_HEDGE_DELAY_US;
 /// One in this many gets goes to all owners. It is prime, so that a client that cycles through its keys is
 /// unlikely to have the same ones sampled each time.
 const SAMPLE_INTERVAL: u32 = 31;
@@ -65,10 +61,6 @@ struct Observed {
     /// The smoothed latency and its mean deviation in microseconds, as in RFC 6298, or `None` before the first
     /// reply.
     latency: Option<(u64, u64)>,
-    /// The lowest latency since the node last came up, which reflects its distance and not its load.
-    fastest_us: Option<u64>,
-    /// The latency that even a prompt reply has. It grows slowly if the route gets longer, and falls with each faster reply.
-    round_trip_us: u64,
     /// The time of the latest reply to a read or to a request for digests.
     replied_at: Instant,
     /// The time at which a late reply last raised the hedge delay.
@@ -87,7 +79,6 @@ impl Observed {
 
     fn record_latency(&mut self, sent_at: Instant, now: Instant) {
         let sample = now.since(sent_at);
-        self.fastest_us = Some(self.fastest_us.map_or(sample, |fastest| fastest.min(sample)));
         if sample > self.hedge_delay() {
             // One pause delays all reads in flight, so only one late reply per round trip counts.
             if sent_at < self.raised_at {
@@ -96,14 +87,13 @@ impl Observed {
             self.raised_at = now;
         }
         let Some((mean, deviation)) = self.latency else {
-            self.round_trip_us = sample.min(MAX_HEDGE_DELAY_US);
-            self.latency = Some((self.round_trip_us, self.round_trip_us / 4));
+            let mean = sample.min(MAX_HEDGE_DELAY_US);
+            self.latency = Some((mean, mean / 4));
             return;
         };
         // One long pause says little about the next reply, and must not disable hedging.
         let sample = sample.min(2 * self.hedge_delay());
         self.latency = Some(((7 * mean + sample) / 8, (3 * deviation + mean.abs_diff(sample)) / 4));
-        self.round_trip_us = sample.min((15 * self.round_trip_us + sample) / 16).min(MAX_HEDGE_DELAY_US);
     }
 }
 
@@ -163,7 +153,10 @@ impl ReadRoute {
     pub(crate) fn release_reserves(&mut self, cluster: &ClusterState, get: &mut GetFsm) -> Vec<NodeId> {
         let released = get.release_reserves();
         if !self.value_source.is_some_and(|source| get.has_versions_from(source)) {
-            let is_suitable = |node: &NodeId| get.is_owner(*node) && cluster.peers.is_responsive(*node);
+            let is_suitable = |node: &NodeId| {
+                let link = cluster.link(*node);
+                get.is_owner(*node) && !link.is_local() && link.is_responsive()
+            };
             self.value_source = released.iter().copied().find(is_suitable).or(self.value_source);
         }
         released
@@ -202,8 +195,6 @@ impl ReadRouter {
         let now = cx.now.monotonic;
         let local_id = cx.local_id();
         let mut needs_repair = false;
-        let zone = |node: NodeId| cluster.map.layout().member(node).map(|member| &member.zone);
-        let local_zone = zone(local_id);
         self.candidates.clear();
         for node in owners {
             let is_usable = match node == local_id {
@@ -212,17 +203,14 @@ impl ReadRouter {
             };
             if is_usable {
                 let observed = self.nodes.get(&node).copied().unwrap_or_default();
-                let is_in_other_zone = node != local_id && zone(node) != local_zone;
+                let link = cluster.link(node);
+                let is_in_other_zone = !link.is_in_local_zone();
                 let assumed_us = if is_in_other_zone { MAX_HEDGE_DELAY_US } else { 0 };
                 let mean_us = observed.latency.map_or(assumed_us, |(mean, _)| mean);
                 let distance = u64::from(node != local_id) + u64::from(is_in_other_zone);
-                // The local replica needs no network.
-                let is_degraded = cluster
-                    .peers
-                    .degradation(node)
-                    .is_some_and(|cause| node != local_id || cause != Degradation::Network);
-                let round_trip_us = observed.round_trip_us;
-                let is_distant = is_in_other_zone && round_trip_us >= DISTANT_US;
+                let is_degraded = link.is_slow();
+                let is_distant = link.is_distant();
+                let distance_us = if is_distant { link.round_trip_us().unwrap_or(0) } else { 0 };
                 needs_repair |= now < observed.repair_until && !is_degraded && !is_distant;
                 self.candidates.push(Candidate {
                     node,
@@ -233,8 +221,8 @@ impl ReadRouter {
                         steps: if is_degraded { u64::MAX } else { mean_us / LATENCY_STEP_US + distance },
                     },
                     hedge_delay: observed.hedge_delay(),
-                    distance_us: if is_distant { round_trip_us } else { 0 },
-                    is_near: observed.fastest_us.is_some_and(|fastest| fastest < cx.limits.near_owner_us),
+                    distance_us: distance_us.min(MAX_HEDGE_DELAY_US),
+                    is_near: link.is_near(),
                 });
             }
         }
@@ -320,7 +308,8 @@ impl ReadRouter {
             self.penalty -= 1;
             return None;
         }
-        if quorum.required > 2
+        if local.cx.limits.read_path == ReadPath::Quorum
+            || quorum.required > 2
             || !quorum.owners.contains(&local_id)
             || self.rank(local, get.hashed_key.partition, quorum.owners.iter().copied())
         {
@@ -385,19 +374,24 @@ impl ReadRouter {
     /// Call this before passing the reply to `get`.
     pub(crate) fn on_reply(
         &mut self,
-        now: Instant,
+        local: &mut ShardContext<'_>,
         route: &ReadRoute,
         get: &GetFsm,
         from: NodeId,
         counts: bool,
     ) {
         if get.pending_since_start().any(|node| node == from) {
+            let now = local.cx.now.monotonic;
             let observed = self.nodes.entry(from).or_default();
             observed.is_avoided = !counts;
             observed.replied_at = now;
             // A rejection is fast, but says nothing about the time that a read takes.
             if counts {
                 observed.record_latency(route.hedge.started_at, now);
+                let latency_us = now.since(route.hedge.started_at);
+                if local.cluster.link(from).becomes_near(latency_us) {
+                    local.cx.notify_global(ShardEvent::FastReply { peer: from, latency_us });
+                }
             }
         }
     }
@@ -477,7 +471,6 @@ impl ReadRouter {
     pub(crate) fn on_stale_replica(&mut self, cx: &StepContext, node: NodeId) {
         let observed = self.nodes.entry(node).or_default();
         observed.repair_until = cx.deadline_after(cx.limits.read_repair_window_ms);
-        observed.fastest_us = None;
     }
 }
 

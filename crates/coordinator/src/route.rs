@@ -24,7 +24,7 @@ use gramme_ring::change::Assignment;
 use gramme_ring::{KeyHash, NodeId, PartitionId};
 use gramme_router::RoutingGroup;
 use gramme_shard::ShardContext;
-use gramme_wire::peer::{Claim, Degradation, Phase, Put, PutOrder};
+use gramme_wire::peer::{Claim, Phase, Put, PutOrder};
 
 use crate::Coordinator;
 use crate::dedup::PutId;
@@ -160,7 +160,7 @@ impl<'a> Ranking<'a> {
 
     /// Returns `true` if this node's disk is degraded, and an owner that is not `skipped` is a better choice.
     fn avoids_local_disk(&self, skipped: &[NodeId]) -> bool {
-        self.cluster.peers.degradation(self.local_id).is_some_and(|cause| cause != Degradation::Network)
+        self.cluster.link(self.local_id).is_slow()
             && self
                 .first(skipped)
                 .is_some_and(|owner| owner != self.local_id && self.route(owner).phase < Phase::Degraded)

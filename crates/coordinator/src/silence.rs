@@ -30,13 +30,13 @@ const MIN_PROBES: u32 = 4;
 /// The state of the links that a shard is probing.
 #[derive(Debug, Default)]
 pub(crate) struct Silence {
-    links: BTreeMap<NodeId, Link>,
+    links: BTreeMap<NodeId, ProbeState>,
     /// The time for which [`Timer::Silence`] is set.
     timer: Option<Instant>,
 }
 
 #[derive(Clone, Copy, Debug)]
-enum Link {
+enum ProbeState {
     /// The peer has sent `packets` packets, none of them in the last `probes` probes.
     Probed {
         packets: u64,
@@ -74,7 +74,7 @@ pub(crate) fn has_handed_over(local: &ShardContext<'_>, node: NodeId) -> bool {
 
 impl Silence {
     pub(crate) fn is_silent(&self, peer: NodeId) -> bool {
-        matches!(self.links.get(&peer), Some(Link::Silent { .. }))
+        matches!(self.links.get(&peer), Some(ProbeState::Silent { .. }))
     }
 
     /// Returns `true` if `node` is unreachable, or if it or its relay is silent.
@@ -112,9 +112,9 @@ impl Coordinator {
         self.silence.timer = None;
         let AwaitedPeers(mut peers) = self.check_waits(local);
         self.silence.links.retain(|peer, link| match link {
-            Link::Probed { .. } => peers.contains(peer),
+            ProbeState::Probed { .. } => peers.contains(peer),
             // Once the routes show the failure, requests choose another coordinator or a relay.
-            Link::Silent { .. } => {
+            ProbeState::Silent { .. } => {
                 matches!(local.cluster.coordination.route(*peer).path, Path::Direct | Path::Unknown)
             }
         });
@@ -149,8 +149,8 @@ impl Coordinator {
         let now = local.cx.now.monotonic;
         let limit_us = SILENCE_US + self.read_router.hedge_delay(peer).max(round_trip_us);
         match self.silence.links.get_mut(&peer) {
-            Some(Link::Silent { packets: known }) if *known == packets => {}
-            Some(Link::Probed { packets: known, since, probes }) if *known == packets => {
+            Some(ProbeState::Silent { packets: known }) if *known == packets => {}
+            Some(ProbeState::Probed { packets: known, since, probes }) if *known == packets => {
                 *probes += 1;
                 if *probes < MIN_PROBES || now.since(*since) < limit_us {
                     return;
@@ -165,14 +165,14 @@ impl Coordinator {
                 self.on_peer_silent(local, peer, packets);
             }
             Some(_) | None => {
-                self.silence.links.insert(peer, Link::Probed { packets, since: now, probes: 0 });
+                self.silence.links.insert(peer, ProbeState::Probed { packets, since: now, probes: 0 });
             }
         }
     }
 
     /// Ends the waits for a peer that has sent nothing after its first `packets` packets.
     pub fn on_peer_silent(&mut self, local: &mut ShardContext<'_>, peer: NodeId, packets: u64) {
-        self.silence.links.insert(peer, Link::Silent { packets });
+        self.silence.links.insert(peer, ProbeState::Silent { packets });
         self.silence.set_timer(local.cx);
         self.convert_gets_awaiting(local, peer);
         self.reorder_gets_awaiting(local, peer);

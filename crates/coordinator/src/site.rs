@@ -12,7 +12,6 @@ use gramme_quorum::Quorum;
 use gramme_ring::NodeId;
 use gramme_shard::ShardContext;
 use gramme_step::Instant;
-use gramme_wire::peer::Degradation;
 
 /// Returns `true` if a read with the quorum `r` must wait for an owner at its site.
 pub(crate) fn needs_site_owner(properties: &BucketProperties, r: Quorum, replicas: u8) -> bool {
@@ -26,12 +25,8 @@ pub(crate) fn site_wait_end(now: Instant, deadline: Instant) -> Instant {
     now + deadline.since(now) / 2
 }
 
-/// Returns `true` if `node` is in this node's zone, and is neither suspect nor degraded.
+/// Returns `true` if `node` is in this node's zone, and is [responsive](gramme_cluster::Link::is_responsive).
 pub(crate) fn is_usable_at_site(local: &ShardContext<'_>, node: NodeId) -> bool {
-    let ShardContext { cx, cluster, .. } = local;
-    if node == cx.local_id() {
-        return cluster.peers.degradation(node).is_none_or(|cause| cause == Degradation::Network);
-    }
-    let zone = |node| cluster.map.layout().member(node).map(|member| &member.zone);
-    cluster.peers.is_responsive(node) && zone(node) == zone(cx.local_id())
+    let link = local.cluster.link(node);
+    link.is_responsive() && link.is_in_local_zone()
 }

@@ -15,7 +15,6 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use gramme_api::{ClientGet, GetResult, HashedKey, Response, Validity};
 use gramme_base::{Backoff, debug_panic, planted};
 use gramme_cluster::QuorumSpec;
-use gramme_gossip::MemberState;
 use gramme_object::{Ballot, CrdtOutcome, Key, MessageObject, Mutation, Rank, WriteOp};
 use gramme_quorum::{
     GetError, GetOptions, Interruption, PutError, PutOptions, Quorum, QuorumNotMet, Receipt, ReplicaError,
@@ -175,7 +174,7 @@ impl Proposals {
         {
             // The key must not keep the buffer of its request alive.
             let hashed_key = HashedKey { key: proposal.hashed_key.key.detached(), ..proposal.hashed_key };
-            if proposal.has_failed(owner) || !is_alive(local, owner) {
+            if proposal.has_failed(owner) || !local.cluster.link(owner).is_alive() {
                 local.cx.missed_writes.push(MissedWrite { owner, hashed_key });
             } else {
                 self.unanswered.insert((id, owner), hashed_key);
@@ -254,22 +253,17 @@ fn is_majority(
     let sets = local.cluster.map.write_sets(partition, QuorumSpec::new(Quorum::Majority, Quorum::Majority));
     let is_joint = if is_write { !planted!(StrictWriteOneSet) } else { !planted!(StrictReadOneSet) };
     let counts = |owner: &&NodeId| {
-        counts(**owner)
-            || planted!(StrictSloppyQuorum) && **owner != local.cx.local_id() && !is_alive(local, **owner)
+        counts(**owner) || planted!(StrictSloppyQuorum) && !local.cluster.link(**owner).is_alive()
     };
     let mut sets = std::iter::once(&sets.current).chain(sets.pending.as_ref().filter(|_| is_joint));
     sets.all(|set| set.owners.iter().filter(counts).count() >= set.required.into())
-}
-
-fn is_alive(local: &ShardContext<'_>, node: NodeId) -> bool {
-    node == local.cx.local_id() || local.cluster.peers.state(node) == MemberState::Alive
 }
 
 /// Returns `true` if this node should rewrite the partition's keys for garbage collection, and is likely to succeed.
 fn can_rewrite(local: &ShardContext<'_>, partition: PartitionId) -> bool {
     is_proposer(local, partition)
         && check_can_propose(local, partition).is_ok()
-        && is_majority(local, partition, true, |owner| is_alive(local, owner))
+        && is_majority(local, partition, true, |owner| local.cluster.link(owner).is_alive())
 }
 
 impl Entry<Proposal> {
@@ -308,7 +302,7 @@ impl Entry<Proposal> {
             && !is_strict_read(&self.put)
             && !self.put.mutation.has_scripts()
             // Without a majority, a read fails with a definite outcome.
-            && is_majority(local, self.hashed_key.partition, true, |owner| is_alive(local, owner))
+            && is_majority(local, self.hashed_key.partition, true, |owner| local.cluster.link(owner).is_alive())
     }
 
     fn not_met(&self, local: &ShardContext<'_>) -> QuorumNotMet {

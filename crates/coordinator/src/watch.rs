@@ -18,7 +18,6 @@ use bytes::Bytes;
 use gramme_admission::Permit;
 use gramme_api::{ClientGet, ClientWatch, MAX_WAIT_MS, Response};
 use gramme_base::{Backoff, debug_panic, planted};
-use gramme_gossip::MemberState;
 use gramme_object::{ETag, Key};
 use gramme_quorum::{GetError, GetOptions, ReplicaError};
 use gramme_ring::{KeyHash, NodeId, PartitionId};
@@ -516,9 +515,8 @@ fn result_bytes(response: &Response) -> u64 {
 /// Asks the owners of `hash` to report its next change, and one fallback for each owner that is not alive.
 fn register(local: &mut ShardContext<'_>, hash: KeyHash) {
     let cluster = local.cluster;
-    let local_id = local.cx.local_id();
     let partition = cluster.map.layout().partition_of(hash);
-    let is_alive = |node: &NodeId| *node == local_id || cluster.peers.state(*node) == MemberState::Alive;
+    let is_alive = |node: &NodeId| cluster.link(*node).is_alive();
     let missing = cluster.map.all_owners(partition).filter(|owner| !is_alive(owner)).count();
     let fallbacks = if missing > 0 { cluster.map.fallbacks(partition) } else { &[] };
     let fallbacks = fallbacks.iter().copied().filter(is_alive).take(missing);

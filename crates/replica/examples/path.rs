@@ -126,7 +126,7 @@ impl Cluster {
                     large_value_bytes: 8_192,
                     // Measure the gets of a cluster that has been up for a while.
                     read_repair_window_ms: 0,
-                    near_owner_us: Limits::DEFAULT.near_owner_us,
+                    read_path: Limits::DEFAULT.read_path,
                     witnesses: Limits::DEFAULT.witnesses,
                     gc_interval_ms: 10_000,
                 },

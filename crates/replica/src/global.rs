@@ -278,7 +278,10 @@ impl GlobalStep<'_> {
                 self.for_each_shard(|cluster, shard| shard.on_peer_suspect(cluster, peer));
             }
             Input::PeerDown(peer) => self.on_peer_down(peer),
-            Input::DiskPressure(room) => self.for_each_shard(|_, shard| shard.cx.set_disk_pressure(room)),
+            Input::DiskPressure(pressure) => {
+                self.cluster.links.local_disk_pressure = pressure;
+                self.for_each_shard(|_, shard| shard.cx.set_disk_pressure(pressure));
+            }
             Input::GcUrgency(urgency) => self.for_each_shard(|_, shard| shard.cx.set_gc_urgency(urgency)),
             Input::HostStatus(machine) => self.for_each_shard(|_, shard| shard.cx.host = machine.clone()),
             Input::FilesChecked { bytes } => self.shard.cx.charge(Job::DiskCheck, Cost::of_files(bytes)),
@@ -311,6 +314,7 @@ impl GlobalStep<'_> {
             }
             ShardEvent::SendLayout(to) => cluster.send_layout(&mut shard.cx, to),
             ShardEvent::PeerResponded(from) => self.on_peer_responded(from),
+            ShardEvent::FastReply { peer, latency_us } => cluster.links.record_reply(peer, latency_us),
             ShardEvent::HintsDelivered(to) => self.record_delivered(to),
             ShardEvent::PutsEnded(from, id) => {
                 if let Some(reply_to) = self.transfers.on_puts_ended(from, id) {
@@ -493,6 +497,7 @@ impl GlobalStep<'_> {
     pub(crate) fn on_peer_down(&mut self, peer: NodeId) {
         let Self { cluster, shard, .. } = self;
         cluster.peers.set_connected(peer, false, shard.cx.now.monotonic);
+        cluster.links.on_disconnected(peer);
         cluster.gossip(&mut shard.cx, GossipInput::RequestFailed(peer));
         self.for_each_shard(|cluster, shard| shard.on_peer_down(cluster, peer));
     }

@@ -71,7 +71,7 @@ impl GlobalStep<'_> {
     fn sample_latencies(&mut self) {
         let now = self.shard.cx.now.monotonic;
         let mut samples =
-            LatencySamples { links_us: self.shard.probes.take_samples(now), ..LatencySamples::default() };
+            LatencySamples { probes: self.shard.probes.take_samples(now), ..LatencySamples::default() };
         self.for_each_shard(|_, shard| {
             samples.write_us = samples.write_us.max(shard.cx.take_write_latency());
             samples.pending_write_us = samples.pending_write_us.max(shard.cx.commit_lag_us());
@@ -231,6 +231,10 @@ impl GlobalStep<'_> {
         if let Some(echo) = heartbeat.echo.as_ref().filter(|echo| echo.process == cx.process) {
             let not_before = Instant(echo.not_before_us);
             cluster.clock.record_sample(from, heartbeat.wall_clock_us, not_before, cx.now.monotonic);
+            // A process that resumes from a memory snapshot can receive echoes of times that it has not reached again.
+            if not_before <= cx.now.monotonic {
+                cluster.links.record_heartbeat(from, cx.now.monotonic.since(not_before));
+            }
         }
         if heartbeat.properties != cluster.buckets.digest() {
             cluster.send_all_records(cx, from);

@@ -1,4 +1,4 @@
-//! Measures the delay of the links to other members, for `cluster/src/degradation.rs`.
+//! Measures the delay of the links to other members, for `cluster/src/link.rs` and `degradation.rs`.
 //!
 //! The latency of requests cannot be used, because it includes the peer's disk. Heartbeats are too rare to show moderate
 //! packet loss, and overtake the data that waits for a congested link. Shard 0 therefore sends probes among the requests.
@@ -6,8 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use gramme_cluster::ClusterState;
-use gramme_gossip::MemberState;
+use gramme_cluster::{ClusterState, ProbeSamples};
 use gramme_ring::NodeId;
 use gramme_step::{Instant, RequestId, StepContext, Timer};
 use gramme_wire::PeerMessage;
@@ -18,45 +17,38 @@ const PROBE_INTERVAL_US: u64 = 100_000;
 /// The maximum number of peers in one round.
 const PEERS_PER_ROUND: usize = 8;
 const PROBE_TTL_US: u64 = 5_000_000;
-/// The number of round trips that a probe may take on a healthy link. One retransmission needs more than two.
-const ALLOWED_ROUND_TRIPS: u64 = 3;
-/// The longest delay that distance explains, in microseconds.
-const MAX_ALLOWED_US: u64 = 900_000;
 
 /// The probes of one link.
 #[derive(Debug, Default)]
-struct Link {
+struct LinkProbes {
     /// The time of the first probe since the latest echo.
     unanswered_since: Option<Instant>,
-    /// The longest round trip since the previous sample, in microseconds.
-    longest_us: u64,
-    /// The shortest round trip since the previous sample, and in the interval before it, in microseconds.
-    shortest_us: [Option<u64>; 2],
+    /// The round trips since the previous heartbeat.
+    samples: ProbeSamples,
 }
 
-impl Link {
-    fn take_sample(&mut self, now: Instant) -> u64 {
-        let waiting_us = self.unanswered_since.map_or(0, |since| now.since(since));
-        let distance_us = self.shortest_us.into_iter().flatten().min().unwrap_or(0);
-        self.shortest_us = [None, self.shortest_us[0]];
-        let allowed_us = MAX_ALLOWED_US.min(ALLOWED_ROUND_TRIPS * distance_us);
-        std::mem::take(&mut self.longest_us).max(waiting_us).saturating_sub(allowed_us)
+impl LinkProbes {
+    fn take_samples(&mut self, now: Instant) -> ProbeSamples {
+        if let Some(since) = self.unanswered_since {
+            self.samples.record_wait(now.since(since));
+        }
+        std::mem::take(&mut self.samples)
     }
 }
 
 /// The probes of all links.
 #[derive(Debug, Default)]
 pub(crate) struct Probes {
-    links: BTreeMap<NodeId, Link>,
+    links: BTreeMap<NodeId, LinkProbes>,
     /// The position of the next round in `links`.
     cursor: usize,
     timer: Option<Instant>,
 }
 
 impl Probes {
-    /// Returns the longest delay of each link since the previous call, in microseconds, without that of its distance.
-    pub(crate) fn take_samples(&mut self, now: Instant) -> BTreeMap<NodeId, u64> {
-        self.links.iter_mut().map(|(node, link)| (*node, link.take_sample(now))).collect()
+    /// Returns the round trips of each link since the previous call.
+    pub(crate) fn take_samples(&mut self, now: Instant) -> BTreeMap<NodeId, ProbeSamples> {
+        self.links.iter_mut().map(|(node, link)| (*node, link.take_samples(now))).collect()
     }
 
     /// Chooses the peers to probe until the next call.
@@ -66,7 +58,7 @@ impl Probes {
             return;
         }
         for node in cluster.map.others(cx.local_id()) {
-            if cluster.peers.state(node) == MemberState::Alive {
+            if cluster.link(node).is_alive() {
                 self.links.insert(node, previous.remove(&node).unwrap_or_default());
             }
         }
@@ -103,7 +95,6 @@ impl Probes {
         let Some(link) = self.links.get_mut(&from) else { return };
         let round_trip_us = cx.now.monotonic.since(Instant(probe.sent_at_us));
         link.unanswered_since = None;
-        link.longest_us = link.longest_us.max(round_trip_us);
-        link.shortest_us[0] = Some(link.shortest_us[0].unwrap_or(u64::MAX).min(round_trip_us));
+        link.samples.record_echo(round_trip_us);
     }
 }

@@ -16,7 +16,6 @@ use gramme_api::{ClientRequest, Stats, shard_of};
 use gramme_base::{ClusterVersion, debug_panic};
 use gramme_cluster::ClusterState;
 use gramme_cluster::NodeTotals;
-use gramme_gossip::MemberState;
 use gramme_object::Key;
 use gramme_ring::{Layout, NodeId, PartitionId, Partitioner};
 use gramme_shard::Build;
@@ -197,10 +196,7 @@ impl Replica {
     #[must_use]
     pub fn are_peers_alive(&self) -> bool {
         let cluster = &self.read().cluster;
-        cluster
-            .map
-            .others(self.id())
-            .all(|other| !matches!(cluster.peers.state(other), MemberState::Suspect | MemberState::Down))
+        cluster.map.others(self.id()).all(|other| cluster.link(other).is_alive())
     }
 
     /// Returns the sums over all shards.

@@ -7,7 +7,6 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use gramme_api::{BucketProperties, CoordinatorScope, REDIS_DATABASES};
-use gramme_gossip::MemberState;
 use gramme_object::REDIS_TYPE;
 use gramme_quorum::Quorum;
 use gramme_ring::NodeId;
@@ -81,26 +80,20 @@ impl GlobalStep<'_> {
         let layout = cluster.map.layout();
         let now = cx.now.monotonic;
         let mut metadata = cluster.members.metadata();
-        let mut route = |node: NodeId, is_eligible: bool, disk_pressure: DiskPressure| ClientRoute {
+        let mut route = |node: NodeId, is_eligible: bool| ClientRoute {
             node,
             is_healthy: is_eligible
-                && disk_pressure == DiskPressure::Normal
+                && cluster.link(node).disk_pressure() == DiskPressure::Normal
                 && !cluster.peers.is_degraded(node)
                 && layout.member(node).is_some_and(|member| member.weight > 0)
                 && !layout.roster().leaving.contains(&node),
             metadata: metadata.remove(&node).unwrap_or_default(),
         };
-        let local = route(cx.local_id(), self.all_eligible(), cx.disk_pressure);
+        let local = route(cx.local_id(), self.all_eligible());
         let mut others = Vec::new();
         for node in cluster.map.others(cx.local_id()) {
-            if let Some(heartbeat) = cluster.peers.heartbeat(node)
-                && cluster.peers.state(node) == MemberState::Alive
-            {
-                others.push(route(
-                    node,
-                    cluster.peers.is_quorum_eligible(node, now),
-                    heartbeat.disk_pressure,
-                ));
+            if cluster.peers.heartbeat(node).is_some() && cluster.link(node).is_alive() {
+                others.push(route(node, cluster.peers.is_quorum_eligible(node, now)));
             }
         }
         let reachable = others.len() + 1;

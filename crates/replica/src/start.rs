@@ -103,7 +103,7 @@ impl Replica {
         // receive the users first.
         let is_bootstrap = last == 0 && !is_lost && !config.is_lost && config.layout.is_member(config.node);
         let user_rows = add_user_records(&mut buckets, is_bootstrap, config.has_had_users);
-        let mut cluster = ClusterState::new(map, buckets, rollback_detector, members);
+        let mut cluster = ClusterState::new(config.node, map, buckets, rollback_detector, members);
         cluster.clock.load_stored_time(meta, last).map_err(corrupt_record("the last known time"))?;
         // If the record is corrupt, assume that votes were lost.
         let data_loss = match DATA_LOSS.find(meta) {

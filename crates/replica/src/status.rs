@@ -147,7 +147,7 @@ impl GlobalStep<'_> {
             self.shards().flat_map(|shard| shard.store.gc_partitions()).flat_map(|(_, others)| others);
         let waits_for_all = self.shards().any(|shard| shard.store.is_lww_gc_blocked());
         let members = self.cluster.map.others(self.shard.cx.local_id()).filter(|_| waits_for_all);
-        distinct(owners.chain(members).filter(|node| !self.cluster.peers.is_responsive(*node)))
+        distinct(owners.chain(members).filter(|node| !self.cluster.link(*node).is_responsive()))
     }
 
     /// Returns [`NodeStatus::replication_lag_us`] for `peer`.

@@ -53,6 +53,15 @@ pub struct Config {
     pub allow_provisional_updates: bool,
 }
 
+/// The way in which an owner starts a get.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ReadPath {
+    /// The owner reads its own replica if it can, and a near owner confirms the result.
+    LocalFirst,
+    /// The owner always reads from a quorum.
+    Quorum,
+}
+
 /// Limits on the data that a replica holds in memory or accepts before it is durable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
@@ -80,9 +89,8 @@ pub struct Limits {
     pub large_value_bytes: u32,
     /// The time for which gets go to all owners after one of them came up or missed a write, in milliseconds.
     pub read_repair_window_ms: u32,
-    /// The round-trip time below which an owner may confirm local gets, in microseconds. A get that it does not confirm
-    /// needs a second round trip.
-    pub near_owner_us: u64,
+    /// Whether an owner tries a local get before a quorum read.
+    pub read_path: ReadPath,
     /// The maximum number of peers that a node asks whether they reach a member that it does not.
     pub witnesses: usize,
     /// The size in bytes beyond which no elements can be added to a CRDT hash or set.
@@ -147,7 +155,7 @@ impl Limits {
         hint_bytes: 1 << 30,
         large_value_bytes: 8_192,
         read_repair_window_ms: 10_000,
-        near_owner_us: 3_000,
+        read_path: ReadPath::LocalFirst,
         witnesses: 8,
         collection_bytes: gramme_object::limits::MAX_COLLECTION_BYTES,
         string_bytes: gramme_object::limits::DEFAULT_MAX_VALUE_BYTES,

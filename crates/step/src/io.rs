@@ -163,6 +163,8 @@ pub enum ShardEvent {
     SendLayout(NodeId),
     /// The given node responded although it was not considered alive.
     PeerResponded(NodeId),
+    /// A peer that was not considered near has answered a read fast enough to be near.
+    FastReply { peer: NodeId, latency_us: u64 },
     /// A shard has delivered all hints that it held for the given node at the start of a handoff pass.
     HintsDelivered(NodeId),
     /// One shard has finished the in-flight puts that must end before this node answers the given node's

@@ -17,7 +17,7 @@ mod timers;
 
 pub use budget::{Budget, Cost, Demand, Demands, divide};
 pub use commit_tracker::CommitTracker;
-pub use config::{Config, Limits};
+pub use config::{Config, Limits, ReadPath};
 pub use hybrid_clock::HybridClock;
 pub use ids::{BatchSeq, Instant, RequestId};
 pub use index::{Candidate, IndexPage, IndexRead, IndexRow, Verdict};

@@ -118,6 +118,7 @@ impl GlobalStep<'_> {
         self.for_each_shard(|_, shard| shard.cx.observe_version(layout.cluster_version()));
         let Self { cluster, shard: Shard { cx, .. }, .. } = self;
         cluster.clock.retain(|peer| !layout.is_removed(peer), layout.members().len() == 1);
+        cluster.links.retain(|peer| !layout.is_removed(peer));
         cluster.members.on_layout(cx, &mut cluster.peers, &layout);
         let connected = cluster.peers.connected();
         let removed = connected.iter().copied().filter(|peer| layout.is_removed(*peer)).collect();

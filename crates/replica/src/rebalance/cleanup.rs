@@ -7,7 +7,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use gramme_api::{HashedKey, HostStatus};
 use gramme_base::planted;
-use gramme_gossip::MemberState;
 use gramme_repair::AntiEntropy;
 use gramme_ring::change::LayoutId;
 use gramme_ring::transfer::OutboundTransfers;
@@ -73,8 +72,7 @@ impl PartitionCleanup {
     fn request_drains(&mut self, local: &mut ShardContext<'_>) {
         let now = local.cx.now.monotonic;
         let Self { outbound, pending, .. } = self;
-        let peers = &local.cluster.peers;
-        let due = outbound.due_requests(now.0, |node| peers.state(node) == MemberState::Alive);
+        let due = outbound.due_requests(now.0, |node| local.cluster.link(node).is_alive());
         // The replies to earlier requests were lost.
         let retried: BTreeSet<_> = due.iter().copied().collect();
         pending.retain(|_, (partition, owner, _)| !retried.contains(&(*partition, *owner)));

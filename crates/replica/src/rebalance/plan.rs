@@ -331,10 +331,8 @@ fn only_force_removes(changes: &[PlanChange]) -> bool {
 /// Returns `None` while partitions are moving, or while any member is unresponsive, because that member may
 /// be lost too.
 pub(super) fn replace_lost_owners(local: &ShardContext<'_>) -> Option<LayoutDelta> {
-    let local_id = local.cx.local_id();
     let layout = local.cluster.map.layout();
-    let is_alive =
-        |member: &Member| member.id == local_id || local.cluster.peers.state(member.id) == MemberState::Alive;
+    let is_alive = |member: &Member| local.cluster.link(member.id).is_alive();
     if !layout.is_under_replicated()
         || layout.transferring().next().is_some()
         || !layout.members().iter().all(is_alive)

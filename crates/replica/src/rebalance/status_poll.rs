@@ -5,7 +5,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use gramme_gossip::MemberState;
 use gramme_ring::NodeId;
 use gramme_shard::ShardContext;
 use gramme_step::{ClientRequestId, Instant, RequestId, Timer};
@@ -52,9 +51,8 @@ impl StatusPoll {
         self.clients = std::mem::take(&mut self.next_clients);
         self.started_at = local.cx.now.monotonic;
         let local_id = local.cx.local_id();
-        let peers = &local.cluster.peers;
-        let alive =
-            local.cluster.map.others(local_id).filter(|node| peers.state(*node) == MemberState::Alive);
+        let cluster = local.cluster;
+        let alive = cluster.map.others(local_id).filter(|node| cluster.link(*node).is_alive());
         self.pending = request_progress(local, alive.chain([local_id]).collect(), true);
         local.cx.timers.set(self.started_at + POLL_TIMEOUT_US, Timer::ProgressTimeout);
     }

@@ -99,9 +99,8 @@ impl Transfers {
         let now = local.cx.now.monotonic;
         self.tracker.on_report(now.0, local_id, to_report(own));
         request_progress(local, local.cluster.map.others(local_id).collect(), false);
-        let peers = &local.cluster.peers;
-        let is_available =
-            |node| if node == local_id { !peers.is_degraded(node) } else { peers.is_responsive(node) };
+        let cluster = local.cluster;
+        let is_available = |node| cluster.link(node).is_alive() && !cluster.peers.is_degraded(node);
         self.tracker
             .next_delta(now.0, local.cluster.map.layout(), is_available)
             .or_else(|| plan::replace_lost_owners(local))

@@ -39,6 +39,8 @@ pub(crate) struct Harness {
     pub(crate) skew: i64,
     /// The lag of node B's clock, in microseconds.
     pub(crate) lag: u64,
+    /// The round trip that the heartbeats of peers show, in microseconds. It must not exceed `now`.
+    pub(crate) round_trip_us: u64,
     /// The number of hash range scans so far.
     pub(crate) range_scans: u32,
     /// The number of scans so far that had the priority of clients.
@@ -108,7 +110,7 @@ pub(crate) const LIMITS: Limits = Limits {
     large_value_bytes: 8_192,
     read_repair_window_ms: 10_000,
     // Most tests script the replies to ordinary reads.
-    near_owner_us: 0,
+    read_path: gramme_step::ReadPath::Quorum,
     witnesses: Limits::DEFAULT.witnesses,
     gc_interval_ms: 10_000,
 };
@@ -244,6 +246,7 @@ pub(crate) fn start_with_config(config: Config, recovered: StoredState) -> Harne
         now: 0,
         skew: 0,
         lag: 0,
+        round_trip_us: 0,
         range_scans: 0,
         foreground_scans: 0,
         scanned_rows: 0,
@@ -328,7 +331,15 @@ impl Harness {
 
     /// Returns the echo in a heartbeat that a peer sends now.
     pub(crate) fn echo(&self) -> ClockEcho {
-        ClockEcho { process: self.replica.process(), not_before_us: self.now, handoff_confirmed_us: 0 }
+        let not_before_us = self.now - self.round_trip_us;
+        ClockEcho { process: self.replica.process(), not_before_us, handoff_confirmed_us: 0 }
+    }
+
+    /// Delivers a heartbeat from `peer` that shows a round trip of `round_trip_us`.
+    pub(crate) fn heartbeat_with_round_trip(&mut self, peer: NodeId, round_trip_us: u64) {
+        let usual_us = std::mem::replace(&mut self.round_trip_us, round_trip_us);
+        self.heartbeat_from(peer, default_heartbeat());
+        self.round_trip_us = usual_us;
     }
 
     /// Returns the latest heartbeat that this node sends to `node`.

@@ -87,6 +87,10 @@ fn with_distant_owner() -> Harness {
     assert_eq!(finish(&mut harness, &reads[1..]), [B]);
     harness.now += ROUND_TRIP_US;
     reply(&mut harness, reads[0], ReplicaStatus::DoneSynced);
+    // The last three heartbeats count.
+    for _ in 0..3 {
+        harness.heartbeat_with_round_trip(C, ROUND_TRIP_US);
+    }
     harness.now += u64::from(LIMITS.read_repair_window_ms) * 1_000;
     harness
 }
@@ -116,6 +120,7 @@ fn owner_becomes_distant_if_round_trip_grows() {
         reply(&mut harness, near, ReplicaStatus::DoneSynced);
         harness.now += round_trip_us;
         finish(&mut harness, &[distant]);
+        harness.heartbeat_with_round_trip(C, round_trip_us);
     }
     harness.degrade_peer(B);
     assert_eq!(run_get(&mut harness), [C, B]);

@@ -5,7 +5,7 @@ use gramme_object::{Object, ReplyObject, Sibling};
 use gramme_quorum::Quorum;
 use gramme_ring::change::LayoutId;
 use gramme_ring::{Layout, Member, NodeId};
-use gramme_step::{ClientRequestId, Config, Input, Limits, RequestId, StoredState};
+use gramme_step::{ClientRequestId, Config, Input, Limits, ReadPath, RequestId, StoredState};
 use gramme_vclock::{Actor, Context, Dot};
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{ReadDigests, ReadDigestsReply, ReadReply, Repair, ReplicaStatus, RequestHeader};
@@ -13,7 +13,8 @@ use gramme_wire::peer::{ReadDigests, ReadDigestsReply, ReadReply, Repair, Replic
 use crate::harness::*;
 use crate::peers::*;
 
-const NEAR_OWNER_US: u64 = Limits::DEFAULT.near_owner_us;
+/// The round trip below which an owner may confirm local gets.
+const NEAR_OWNER_US: u64 = 3_000;
 
 fn stored() -> Object {
     value(Dot::new(Actor(9), 1))
@@ -25,10 +26,12 @@ fn owner(latency_us: u64) -> Harness {
 }
 
 fn owner_among(members: [Member; 3], latency_us: u64) -> Harness {
-    let limits = Limits { near_owner_us: NEAR_OWNER_US, read_repair_window_ms: 0, ..LIMITS };
+    let limits = Limits { read_path: ReadPath::LocalFirst, read_repair_window_ms: 0, ..LIMITS };
     let layout = Layout::new(1, 3, 3, members.to_vec(), &[0, 1, 2].repeat(8));
     let config = Config { layout: layout.expect("a valid layout"), ..config(3, limits) };
     let mut harness = start_with_config(config, StoredState::default());
+    harness.now += latency_us;
+    harness.round_trip_us = latency_us;
     harness.verify_startup();
     harness.connect();
     put_row(&mut harness, &key(), &stored(), RequestId(1));
@@ -120,11 +123,38 @@ fn owner_that_has_become_distant_confirms_only_if_no_other_is_closer() {
             harness.now += 30_000;
             answer_reads(&mut harness);
             harness.take_response();
+            harness.round_trip_us = 30_000;
+            for peer in [B, C] {
+                harness.heartbeat_from(peer, default_heartbeat());
+            }
         }
         harness.degrade_peer(B);
         get(&mut harness);
         assert_eq!(harness.sent.iter().any(|(.., message)| message.name() == "ReadDigests"), is_local);
     }
+}
+
+#[test]
+fn late_heartbeats_do_not_end_local_gets() {
+    let mut harness = owner(0);
+    for _ in 0..10 {
+        harness.now += 30_000;
+        for peer in [B, C] {
+            harness.heartbeat_with_round_trip(peer, 30_000);
+        }
+    }
+    get(&mut harness);
+    take_request(&mut harness);
+}
+
+#[test]
+fn fast_read_allows_local_gets_although_heartbeats_are_late() {
+    let mut harness = owner(NEAR_OWNER_US);
+    get(&mut harness);
+    assert_eq!(answer_reads(&mut harness), [B]);
+    found(&mut harness);
+    get(&mut harness);
+    take_request(&mut harness);
 }
 
 #[test]

@@ -122,7 +122,7 @@ fn early_purge_before(
         // restores it here.
         return Some(delivered_before());
     }
-    let is_low = |node: NodeId| cluster.peers.is_low_on_space(node);
+    let is_low = |node: NodeId| cluster.link(node).disk_pressure() != DiskPressure::Normal;
     state.has_other_owner(is_low).then(|| delivered_before().min(state.stable_before()))
 }
 
