@@ -17,6 +17,6 @@ mod status;
 
 pub use gramme_cluster::PROVISIONAL_DELAY_US;
 pub use gramme_shard::Build;
-pub use replica::{HANDOVER_TIMEOUT_US, Replica, ShardGuard};
+pub use replica::{HANDOVER_TIMEOUT_US, LiveData, Replica, ShardGuard};
 pub use routes::{ClientRoute, ClientRoutes};
 pub use start::{StartError, tolerates_loss};

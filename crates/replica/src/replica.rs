@@ -205,6 +205,25 @@ impl Replica {
         self.lock_all().global().totals()
     }
 
+    /// Returns the amount of data that the node's store must keep.
+    #[must_use]
+    pub fn live_data(&self) -> LiveData {
+        let mut live = LiveData::default();
+        for shard in (0..self.shards.len()).map(|shard| self.shard(shard)) {
+            let counts = shard.store.counts();
+            live.objects += counts.keys;
+            live.object_bytes += counts.object_bytes();
+            for backlog in shard.store.hint_backlogs().values() {
+                live.objects += backlog.summary.count;
+                live.object_bytes += backlog.bytes;
+            }
+            let indexes = shard.store.indexes.total_size(&shard.cx);
+            live.index_rows += indexes.rows;
+            live.index_bytes += indexes.bytes;
+        }
+        live
+    }
+
     /// Returns the highest rate of background work that the operator allows, in bytes per second.
     #[must_use]
     pub fn max_background_rate(&self) -> u64 {
@@ -241,6 +260,13 @@ impl Replica {
     #[must_use]
     pub fn clock_correction_ms(&self, now: Now) -> i64 {
         self.read().cluster.clock.now_ms(now).wrapping_sub(now.wall_clock_us / 1_000).cast_signed()
+    }
+
+    /// Returns the difference between this node's clock and the median of its peers' clocks in microseconds, or 0 before
+    /// the first heartbeat.
+    #[must_use]
+    pub fn clock_skew_us(&self, now: Now) -> u64 {
+        self.read().cluster.clock.local_offset(now).map_or(0, i64::unsigned_abs)
     }
 
     /// Returns this node's ID.
@@ -312,6 +338,17 @@ impl Replica {
             shard.coordinator.assert_idle(&shard.cx);
         }
     }
+}
+
+/// The amount of data that a node's store must keep, without the overhead of its engine.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct LiveData {
+    /// The number of keys and hints.
+    pub objects: u64,
+    pub object_bytes: u64,
+    /// The estimated number of rows of secondary indexes.
+    pub index_rows: u64,
+    pub index_bytes: u64,
 }
 
 /// A guard that holds the locks of all shards and of the global state.

@@ -66,7 +66,6 @@ impl GlobalStep<'_> {
         let now = cx.now.monotonic;
         let recovering = self.shards().flat_map(|shard| shard.store.recovering_partitions());
         let scrubs = self.shards().filter_map(|shard| shard.scrub.progress(now));
-        let sum = |metric: fn(&Shard) -> u64| self.shards().map(metric).sum();
         // The default bucket type always exists.
         let default = cluster.buckets.get(DEFAULT_TYPE, b"");
         let joined = cluster.members.joined().filter(|joined| !layout.is_member(*joined));
@@ -119,8 +118,8 @@ impl GlobalStep<'_> {
             backup_max_age_secs: cluster.buckets.backup_max_age_secs(),
             backup_locations: cluster.buckets.backup_locations(),
             scrub: scrubs.reduce(ScrubProgress::merge),
-            gc_pending: sum(|shard| shard.cx.stats.gc_keys_pending),
-            gc_lag_us: self.shards().map(|shard| shard.cx.stats.gc_lag_us).max().unwrap_or_default(),
+            gc_pending: self.shards().map(|shard| shard.store.gc_pending_keys()).sum(),
+            gc_lag_us: self.shards().map(|shard| shard.store.gc_lag_us()).max().unwrap_or_default(),
             gc_blocked_by: self.gc_blockers(),
             recovery_blocked_by: cluster.hint_holders(
                 cx.local_id(),

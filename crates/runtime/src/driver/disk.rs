@@ -14,6 +14,7 @@ use bytes::Bytes;
 use gramme_api::{HashedKey, MAX_SHARDS};
 use gramme_base::ClusterVersion;
 use gramme_object::StoredObject;
+use gramme_replica::LiveData;
 use gramme_ring::{NodeId, PartitionId};
 use gramme_step::{BatchOp, IndexRow, StoredPartition, StoredState};
 use gramme_storage::raw::{
@@ -305,19 +306,10 @@ impl Disk {
         }
     }
 
-    /// Returns the disk usage in percent.
-    pub(crate) fn used_percent(&self) -> u8 {
-        let stats = self.store.stats();
-        let free = stats.disk_free_bytes.saturating_mul(100).checked_div(stats.disk_size_bytes);
-        free.map_or(0, |free| 100_u8.saturating_sub(free as u8))
-    }
-
     /// Reports the size of the live data to the store, which estimates from it how much space it can reclaim.
-    pub(crate) fn set_live_bytes(&self, stats: &gramme_api::Stats) {
-        let rows = stats.keys + stats.hints_pending;
-        let objects = stats.object_bytes + stats.hints_pending_bytes + rows * ROW_OVERHEAD_BYTES;
-        self.store
-            .set_stored_bytes(objects + stats.index_bytes + stats.index_rows * INDEX_ROW_OVERHEAD_BYTES);
+    pub(crate) fn set_live_bytes(&self, live: LiveData) {
+        let objects = live.object_bytes + live.objects * ROW_OVERHEAD_BYTES;
+        self.store.set_stored_bytes(objects + live.index_bytes + live.index_rows * INDEX_ROW_OVERHEAD_BYTES);
     }
 
     pub(crate) fn errors(&self) -> u64 {

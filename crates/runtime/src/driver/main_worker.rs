@@ -11,6 +11,7 @@ use std::time::Duration;
 use gramme_api::{HostStatus, NodeTooOld};
 use gramme_base::debug_panic;
 use gramme_config::config::AUDIT_TARGET;
+use gramme_log::raw::disk_space;
 use gramme_ring::NodeId;
 use gramme_step::{Effect, Input};
 use gramme_storage::raw::ReopenReason;
@@ -262,12 +263,13 @@ impl MainWorker {
         if std::mem::replace(&mut self.gc_urgency, gc_urgency) != gc_urgency {
             self.worker.push_global_input(Input::GcUrgency(gc_urgency));
         }
-        let stats = self.worker.disk.stats();
+        let (free_bytes, size_bytes) = disk_space(&self.worker.shared.config.data_dir).unwrap_or_default();
+        let free_percent = free_bytes.saturating_mul(100).checked_div(size_bytes);
         let host_status = HostStatus {
             is_unresponsive: self.worker.shared.is_unresponsive(),
-            disk_used_percent: self.worker.disk.used_percent(),
+            disk_used_percent: free_percent.map_or(0, |free| 100_u8.saturating_sub(free as u8)),
             // Rounded down to whole MiB, because each change is an input of the state machine.
-            disk_free_bytes: stats.disk_free_bytes >> 20 << 20,
+            disk_free_bytes: free_bytes >> 20 << 20,
             pending_repair: self.worker.shared.disk_monitor.update(&self.worker.disk),
             traffic: self.worker.shared.history.traffic(),
         };
@@ -352,7 +354,6 @@ impl MainWorker {
             );
         }
         self.report_host_changes();
-        let stats = self.worker.replica.stats();
         let totals = self.worker.replica.totals();
         self.worker.shared.disk_monitor.set_eligible(totals.recovering + totals.unverified == 0);
         let is_recovering = totals.recovering > 0;
@@ -369,9 +370,10 @@ impl MainWorker {
         }
         let now = self.worker.now();
         self.worker.shared.clock.set_correction_ms(self.worker.replica.clock_correction_ms(now));
-        let is_skewed = stats.clock_skew_us > gramme_step::Now::MAX_SKEW_US;
+        let skew_us = self.worker.replica.clock_skew_us(now);
+        let is_skewed = skew_us > gramme_step::Now::MAX_SKEW_US;
         if std::mem::replace(&mut self.has_clock_skew, is_skewed) != is_skewed {
-            let seconds = stats.clock_skew_us / 1_000_000;
+            let seconds = skew_us / 1_000_000;
             match is_skewed {
                 true => tracing::error!(
                     seconds,
@@ -391,12 +393,16 @@ impl MainWorker {
             self.worker.push_global_input(Input::Stop);
             self.worker.shared.reopen_due.notify_one();
         }
-        self.worker.disk.set_live_bytes(&stats);
+        self.worker.disk.set_live_bytes(self.worker.replica.live_data());
         self.publish_client_routes();
         self.worker.shared.set_member_metadata(self.worker.replica.member_metadata());
         self.update_provisional(totals.unverified > 0 && self.worker.replica.has_provisional_replicas());
         let is_serving = totals.recovering == 0 && (totals.unverified == 0 || self.is_provisional);
-        self.worker.shared.publish(stats, self.worker.disk.stats(), is_ready && is_serving);
+        self.worker.shared.publish(
+            self.worker.replica.stats(),
+            self.worker.disk.stats(),
+            is_ready && is_serving,
+        );
     }
 
     fn update_provisional(&mut self, is_provisional: bool) {

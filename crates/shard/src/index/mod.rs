@@ -180,6 +180,11 @@ impl ShardIndexes {
         IndexProgress { index: build.index.id, state, percent: percent as u8, size }
     }
 
+    /// Returns the estimated size of this shard's part of all builds.
+    pub fn total_size(&self, cx: &StepContext) -> IndexSize {
+        self.builds().map(|build| self.progress(cx, build).size).sum()
+    }
+
     /// Returns the builds that cover the bucket of `key`.
     pub(crate) fn builds_of(&self, key: &Key) -> &[Build] {
         self.builds_by_bucket.get(bucket_id(key)).map_or(&[], Vec::as_slice)
@@ -247,8 +252,7 @@ impl ShardIndexes {
 
     /// Updates the metrics, and stores the changed sizes and the positions of checks if that is due.
     fn publish_sizes(&mut self, cx: &mut StepContext) {
-        let IndexSize { rows, bytes, skipped } =
-            self.builds().map(|build| self.progress(cx, build).size).sum();
+        let IndexSize { rows, bytes, skipped } = self.total_size(cx);
         cx.stats.index_rows = rows;
         cx.stats.index_bytes = bytes;
         cx.stats.index_skipped_values = skipped;

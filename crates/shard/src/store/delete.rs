@@ -266,6 +266,16 @@ impl ShardStore {
         self.partitions.iter().map(|(id, _)| *id).filter(move |id| self.gap_count(*id) > gaps)
     }
 
+    /// Returns a lower bound on the number of keys that wait for tombstone GC.
+    pub const fn gc_pending_keys(&self) -> u64 {
+        self.gc.pending_keys
+    }
+
+    /// Returns the longest time for which a due sweep or a scanned key has waited, in microseconds.
+    pub const fn gc_lag_us(&self) -> u64 {
+        self.gc.lag_us
+    }
+
     /// Returns `true` if tombstone GC is blocked for a key in a last-write-wins bucket. Such a key waits for all
     /// members, not only for its owners.
     pub fn is_lww_gc_blocked(&self) -> bool {

@@ -68,6 +68,10 @@ pub(super) struct TombstoneGc {
     pub(super) partitions: ByPartition<PartitionGc>,
     /// The partitions that have leaves to sweep, each with the time at which its sweeps should start.
     pub(super) queue: VecDeque<(PartitionId, Instant)>,
+    /// The number of keys that waited for collection when sweeps were last queued.
+    pub(super) pending_keys: u64,
+    /// The longest time for which a sweep or a key had waited by then, in microseconds.
+    pub(super) lag_us: u64,
 }
 
 impl TombstoneGc {

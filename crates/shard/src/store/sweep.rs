@@ -158,8 +158,10 @@ impl ShardContext<'_> {
             lag_ms = lag_ms.max(state.blocked_since_ms.map_or(0, |since_ms| now.saturating_sub(since_ms)));
         }
         let queued_us = gc.queue.front().map_or(0, |(_, since)| cx.now.monotonic.since(*since));
-        cx.stats.gc_keys_pending = pending;
-        cx.stats.gc_lag_us = queued_us.max(lag_ms.saturating_mul(1_000));
+        gc.pending_keys = pending;
+        gc.lag_us = queued_us.max(lag_ms.saturating_mul(1_000));
+        cx.stats.gc_keys_pending = gc.pending_keys;
+        cx.stats.gc_lag_us = gc.lag_us;
     }
 
     /// Queues sweeps that find about `max_rows` strict keys again that still wait for a rewrite, in the partitions
