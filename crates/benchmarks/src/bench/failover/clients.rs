@@ -23,6 +23,8 @@ const DETECTION_TIME: Duration = Duration::from_secs(8);
 const TIMEOUT: Duration = Duration::from_secs(6);
 /// The number of counters, and of locks.
 const HOT_KEYS: usize = 200;
+pub(super) const LEADERBOARDS: usize = 8;
+pub(super) const LEADERBOARD_MEMBERS: usize = 100_000;
 
 /// The durations of the load before a fault, and after its [`DETECTION_TIME`].
 #[derive(Clone, Copy)]
@@ -51,6 +53,8 @@ impl fmt::Display for Outcome {
 pub(super) enum Workload {
     Redis {
         hashes: usize,
+        /// Whether half of the requests update a leaderboard.
+        has_leaderboards: bool,
     },
     /// Reads and transactions, with the same share of writes.
     Etcd,
@@ -65,6 +69,8 @@ enum Request {
     Lock,
     /// A block on the same two keys as all others.
     Block,
+    /// An increment of one member of a large sorted set.
+    Score,
 }
 
 impl Request {
@@ -83,8 +89,16 @@ impl Request {
             Self::Increment => format!("INCR counter:{}", key % HOT_KEYS),
             Self::Lock => format!("SET lock:{} holder NX PX 1000", key % HOT_KEYS),
             Self::Block => "MULTI\nINCR orders\nINCR items\nEXEC".to_owned(),
+            Self::Score => {
+                let member = leaderboard_member(rand::random_range(0..LEADERBOARD_MEMBERS));
+                format!("ZINCRBY board:{} 1 {member}", key % LEADERBOARDS)
+            }
         }
     }
+}
+
+pub(super) fn leaderboard_member(number: usize) -> String {
+    format!("user{number:07}")
 }
 
 /// Returns a read, a plain write, or one of three writes that need the key's coordinator or proposer.
@@ -96,9 +110,16 @@ pub(super) fn random_command(hashes: usize) -> String {
 type Connection = Box<dyn FnMut(Request) -> anyhow::Result<()> + Send>;
 
 impl Workload {
+    fn random_request(self) -> Request {
+        match self {
+            Self::Redis { has_leaderboards: true, .. } if rand::random::<bool>() => Request::Score,
+            Self::Redis { .. } | Self::Etcd => Request::random(),
+        }
+    }
+
     fn connect(self, address: &str) -> anyhow::Result<Connection> {
         match self {
-            Self::Redis { hashes } => {
+            Self::Redis { hashes, .. } => {
                 let mut client = RawClient::connect(Endpoint::from(address).with_timeout(TIMEOUT))?;
                 Ok(Box::new(move |request: Request| -> anyhow::Result<()> {
                     let command = request.commands(hashes);
@@ -183,7 +204,7 @@ fn send_until(pools: &[Pool<'_>], end: Instant) -> Vec<(Request, Completion)> {
             std::thread::sleep(due.saturating_duration_since(Instant::now()));
             let sender = sender.clone();
             scope.spawn(move || {
-                let request = Request::random();
+                let request = pool.workload.random_request();
                 let error = pool.request(request).err().map(|error| error.to_string());
                 // The receiver outlives the scope.
                 let _ = sender.send((request, Completion { started_at: due, latency: due.elapsed(), error }));

@@ -19,6 +19,21 @@ pub(super) enum Fault {
     Loss {
         percent: u8,
     },
+    /// The control for [`Self::FullDisk`].
+    KilledWithLeaderboards,
+    FullDisk,
+}
+
+impl Fault {
+    /// Returns `true` if the fault is measured on a separate cluster, whose load also updates large sorted sets.
+    pub(super) const fn has_leaderboards(self) -> bool {
+        matches!(self, Self::KilledWithLeaderboards | Self::FullDisk)
+    }
+
+    /// Returns the fault that kills the node under the same load.
+    pub(super) const fn control(self) -> Self {
+        if self.has_leaderboards() { Self::KilledWithLeaderboards } else { Self::Killed }
+    }
 }
 
 impl FromStr for Fault {
@@ -32,11 +47,15 @@ impl FromStr for Fault {
         Ok(match text.split_once('=') {
             None if text == "killed" => Self::Killed,
             None if text == "paused" => Self::Paused,
+            None if text == "killed-leaderboards" => Self::KilledWithLeaderboards,
+            None if text == "full" => Self::FullDisk,
             Some(("sync", value)) => Self::Disk { sync: delay(value)?, read: Duration::ZERO },
             Some(("read", value)) => Self::Disk { sync: Duration::ZERO, read: delay(value)? },
             Some(("disk", value)) => Self::Disk { sync: delay(value)?, read: delay(value)? },
             Some(("loss", value)) => Self::Loss { percent: value.parse()? },
-            _ => bail!("expected killed, paused, sync=MS, read=MS, disk=MS or loss=PERCENT"),
+            _ => bail!(
+                "expected killed, paused, sync=MS, read=MS, disk=MS, loss=PERCENT, killed-leaderboards or full"
+            ),
         })
     }
 }
@@ -53,6 +72,8 @@ impl fmt::Display for Fault {
             Self::Disk { sync, read } if sync.is_zero() => write!(f, "reads {}", effect(read)),
             Self::Disk { sync, read } => write!(f, "syncs {}, reads {}", effect(sync), effect(read)),
             Self::Loss { percent } => write!(f, "{percent} % packet loss"),
+            Self::KilledWithLeaderboards => f.write_str("killed, with leaderboards"),
+            Self::FullDisk => f.write_str("disk full, with leaderboards"),
         }
     }
 }

@@ -1,12 +1,13 @@
-//! Measures errors and latency at the healthy nodes while one node is dead, has a slow disk, or loses packets.
+//! Measures errors and latency at the healthy nodes while one node is dead, has a slow or full disk, or loses packets.
 //!
-//! A slow node should cost no more than a dead one, so the row of the killed node sets the target for the others. Each fault
-//! has three severities, because a fault that stays below a threshold can do more harm than one that exceeds it.
+//! A slow node should cost no more than a dead one, so the row of the killed node sets the target for the others. Delays and
+//! packet loss have three severities, because a fault that stays below a threshold can do more harm than one that exceeds it.
 
 mod clients;
 mod faults;
 mod network;
 pub(super) mod saturation;
+mod small_disk;
 mod systems;
 
 use std::num::NonZeroU64;
@@ -22,7 +23,8 @@ use self::faults::Fault;
 use self::systems::{GrammeCluster, measure_etcd};
 
 const ALL_FAULTS: &str = "killed,paused,sync=300,sync=2000,sync=hang,read=50,read=500,read=hang,\
-                          disk=20,disk=200,disk=2000,loss=10,loss=30,loss=60";
+                          disk=20,disk=200,disk=2000,loss=10,loss=30,loss=60,\
+                          killed-leaderboards,full";
 const ETCD_FAULTS: [Fault; 4] = [
     Fault::Killed,
     Fault::Paused,
@@ -38,7 +40,8 @@ const MIN_TARGET_MS: f64 = 250.0;
 
 #[derive(Debug, Args)]
 pub(super) struct Options {
-    /// The faults to measure: killed, paused, sync=MS, read=MS, disk=MS (both) or loss=PERCENT. MS can be "hang"
+    /// The faults to measure: killed, paused, sync=MS, read=MS, disk=MS (both), loss=PERCENT, full (a full disk, with
+    /// leaderboards) or its control killed-leaderboards. MS can be "hang"
     #[arg(long, value_name = "FAULTS", value_delimiter = ',', default_value = ALL_FAULTS)]
     only: Vec<Fault>,
     /// Cluster sizes to measure, in sequence
@@ -70,9 +73,9 @@ struct Row {
 
 impl Row {
     fn meets_target(&self, rows: &[Self]) -> bool {
-        let control = rows
-            .iter()
-            .find(|row| row.fault == Fault::Killed && row.nodes == self.nodes && row.server == self.server);
+        let control = rows.iter().find(|row| {
+            row.fault == self.fault.control() && row.nodes == self.nodes && row.server == self.server
+        });
         let target_ms = control.map_or(0.0, |row| 2.0 * row.outcome.p99_ms).max(MIN_TARGET_MS);
         let is_prompt = !matches!(self.fault, Fault::Killed | Fault::Paused)
             || self.outcome.max_plain_ms <= MIN_TARGET_MS;
@@ -141,13 +144,23 @@ fn measure(
     };
     for (server, program) in [("Gramme", Some(gramme)), ("other build", options.against.as_deref())] {
         let Some(program) = program else { continue };
-        eprintln!("{server}, {nodes} nodes: writing the data");
-        let mut cluster = GrammeCluster::start(program, nodes)?;
-        for &fault in &options.only {
-            eprintln!("{server}, {nodes} nodes: {fault}");
-            let outcome = cluster.measure(fault, schedule)?;
-            eprintln!("  {outcome}\n  degradations of each node: {}", cluster.degradations());
-            rows.push(Row { nodes, fault, server, outcome });
+        for has_leaderboards in [false, true] {
+            let mut faults = options.only.clone();
+            faults.retain(|fault| fault.has_leaderboards() == has_leaderboards);
+            if faults.is_empty() {
+                continue;
+            }
+            eprintln!("{server}, {nodes} nodes: writing the data");
+            let mut cluster = match has_leaderboards {
+                true => GrammeCluster::start_with_leaderboards(program, nodes)?,
+                false => GrammeCluster::start(program, nodes)?,
+            };
+            for fault in faults {
+                eprintln!("{server}, {nodes} nodes: {fault}");
+                let outcome = cluster.measure(fault, schedule)?;
+                eprintln!("  {outcome}\n  degradations of each node: {}", cluster.degradations());
+                rows.push(Row { nodes, fault, server, outcome });
+            }
         }
     }
     let Some(etcd) = etcd else { return Ok(()) };
@@ -179,6 +192,8 @@ mod tests {
         let controls = [row(3, Fault::Killed, 10.0), row(5, Fault::Killed, 200.0)];
         assert!(row(3, Fault::Paused, 250.0).meets_target(&controls));
         assert!(!row(3, Fault::Paused, 400.0).meets_target(&controls));
+        assert!(!row(5, Fault::FullDisk, 400.0).meets_target(&controls));
+        assert!(row(5, Fault::FullDisk, 400.0).meets_target(&[row(5, Fault::KilledWithLeaderboards, 200.0)]));
         let mut paused = row(5, Fault::Paused, 400.0);
         assert!(paused.meets_target(&controls));
         paused.outcome.max_plain_ms = 300.0;

@@ -12,7 +12,7 @@ use xtask::run::{output, require_program};
 /// The environment variable with the ID of the process that has entered its own namespace.
 const NAMESPACE_ENV: &str = "BENCH_NAMESPACE_PID";
 
-/// Runs this program again in a new network namespace. Returns `Ok` only in that run, which can download nothing.
+/// Runs this program again in new network and mount namespaces. Returns `Ok` only in that run, which can download nothing.
 pub(super) fn enter_namespace(gramme: &Path) -> anyhow::Result<()> {
     let pid = std::process::id().to_string();
     if std::env::var(NAMESPACE_ENV).is_ok_and(|value| value == pid) {
@@ -21,12 +21,12 @@ pub(super) fn enter_namespace(gramme: &Path) -> anyhow::Result<()> {
     require_program("nft", "nftables")?;
     require_program("ss", "iproute2")?;
     let mut command = Command::new("unshare");
-    command.args(["--map-root-user", "--net"]).env(NAMESPACE_ENV, pid);
+    command.args(["--map-root-user", "--net", "--mount"]).env(NAMESPACE_ENV, pid);
     command.arg(std::env::current_exe()?).args(std::env::args().skip(1));
     if !std::env::args().any(|arg| arg.starts_with("--binary")) {
         command.arg("--binary").arg(gramme);
     }
-    Err(command.exec()).context("cannot start unshare, which creates the network namespace")
+    Err(command.exec()).context("cannot start unshare, which creates the namespaces")
 }
 
 /// Drops `percent` of the packets to and from the ports that a process has now.

@@ -4,27 +4,33 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-use anyhow::{Context, ensure};
-use gramme_testkit::TestCluster;
+use anyhow::{Context, bail, ensure};
 use gramme_testkit::disk_faults::Shim;
 use gramme_testkit::processes::{freeze, send};
-use gramme_testkit::redis::set_strict_keys;
+use gramme_testkit::redis::{RawClient, set_strict_keys};
+use gramme_testkit::{TestCluster, wait_for};
 use rustix::process::Signal;
 use xtask::run::ChildGuard;
 
-use super::clients::{Outcome, Schedule, Workload};
+use super::clients::{LEADERBOARD_MEMBERS, LEADERBOARDS, Outcome, Schedule, Workload, leaderboard_member};
 use super::faults::Fault;
 use super::network::{end_loss, start_loss};
+use super::small_disk::SmallDisk;
 use crate::bench::dataset::{pipeline, random_value};
 use crate::bench::etcd::Etcd;
 use crate::bench::servers::start_configured;
 
 const MEMORY_MIB: usize = 256;
+/// The memory at which a leaderboard is within the collection limit, and the cache holds all of them.
+const LEADERBOARD_MEMORY_MIB: usize = 1_024;
+const MEMBERS_PER_COMMAND: usize = 10_000;
 /// With three replicas of 4 kB, each node stores 48 MB, which is more than its caches hold.
 const HASHES_PER_NODE: usize = 4_000;
 
 /// A cluster with data, whose last node gets the faults.
 pub(super) struct GrammeCluster {
+    /// The last node's disk, if the cluster has leaderboards. It must be dropped before the cluster's directory is removed.
+    small_disk: Option<SmallDisk>,
     pub(super) cluster: TestCluster,
     pub(super) hashes: usize,
     shim: Shim,
@@ -32,7 +38,29 @@ pub(super) struct GrammeCluster {
 
 impl GrammeCluster {
     pub(super) fn start(gramme: &Path, nodes: usize) -> anyhow::Result<Self> {
-        let cluster = start_configured(gramme, nodes, Some(MEMORY_MIB))?;
+        Self::start_with_memory(gramme, nodes, MEMORY_MIB)
+    }
+
+    /// Starts a cluster that also has large sorted sets, and whose last node has a disk that can be filled.
+    pub(super) fn start_with_leaderboards(gramme: &Path, nodes: usize) -> anyhow::Result<Self> {
+        let mut system = Self::start_with_memory(gramme, nodes, LEADERBOARD_MEMORY_MIB)?;
+        let mut client = RawClient::connect(system.cluster.redis(0))?;
+        for first in (0..LEADERBOARD_MEMBERS).step_by(MEMBERS_PER_COMMAND) {
+            let scored =
+                |number: usize| format!("{} {}", number * 7_919 % 100_003, leaderboard_member(number));
+            let members = (first..first + MEMBERS_PER_COMMAND).map(scored).collect::<Vec<_>>().join(" ");
+            for board in 0..LEADERBOARDS {
+                client.expect(&format!("ZADD board:{board} {members}"), ":")?;
+            }
+        }
+        let faulty = nodes - 1;
+        system.cluster.stop(faulty, Signal::TERM)?;
+        system.small_disk = Some(SmallDisk::mount(&system.cluster.node_dir(faulty).join("data"))?);
+        Ok(system)
+    }
+
+    fn start_with_memory(gramme: &Path, nodes: usize, memory_mib: usize) -> anyhow::Result<Self> {
+        let cluster = start_configured(gramme, nodes, Some(memory_mib))?;
         set_strict_keys(&cluster.http(0), "lock:*")?;
         let hashes = HASHES_PER_NODE * nodes;
         let addresses: Vec<&str> = (0..nodes).map(|at| cluster.redis(at).address.as_str()).collect();
@@ -42,7 +70,7 @@ impl GrammeCluster {
             format!("HMSET hash:{key} data {data}\n")
         };
         pipeline(&addresses, 0..hashes, command, |_| "+OK|".to_owned())?;
-        Ok(Self { cluster, hashes, shim: Shim::build()? })
+        Ok(Self { small_disk: None, cluster, hashes, shim: Shim::build()? })
     }
 
     pub(super) fn measure(&mut self, fault: Fault, schedule: Schedule) -> anyhow::Result<Outcome> {
@@ -50,14 +78,20 @@ impl GrammeCluster {
         self.restart_all(faulty)?;
         let pid = self.cluster.node_pid(faulty);
         let healthy: Vec<String> = (0..faulty).map(|at| self.cluster.redis(at).address.clone()).collect();
-        let outcome = Workload::Redis { hashes: self.hashes }.run(&healthy, schedule, || match fault {
-            Fault::Killed => self.cluster.kill(faulty),
+        let workload = Workload::Redis { hashes: self.hashes, has_leaderboards: fault.has_leaderboards() };
+        let outcome = workload.run(&healthy, schedule, || match fault {
+            Fault::Killed | Fault::KilledWithLeaderboards => self.cluster.kill(faulty),
             Fault::Paused => freeze(pid),
             Fault::Disk { sync, read } => self.shim.delay(sync, read),
             Fault::Loss { percent } => start_loss(pid, percent, &healthy),
+            Fault::FullDisk => self.fill_disk(faulty),
         })?;
         match fault {
-            Fault::Killed => return Ok(outcome),
+            Fault::Killed | Fault::KilledWithLeaderboards => return Ok(outcome),
+            Fault::FullDisk => {
+                ensure!(self.is_disk_full(faulty), "the faulty node no longer reports a full disk");
+                self.small_disk()?.free()?;
+            }
             Fault::Paused => send(pid, Signal::CONT)?,
             Fault::Disk { sync, read } => {
                 self.shim.repair_disk();
@@ -71,6 +105,25 @@ impl GrammeCluster {
         }
         ensure!(!self.cluster.has_exited(faulty), "the faulty node has exited");
         Ok(outcome)
+    }
+
+    fn small_disk(&self) -> anyhow::Result<&SmallDisk> {
+        self.small_disk.as_ref().context("the cluster has no disk that can be filled")
+    }
+
+    fn is_disk_full(&self, at: usize) -> bool {
+        self.cluster.http(at).stat("disk_full").is_ok_and(|value| value == 1)
+    }
+
+    /// Takes a node's free space until the node reports a full disk. The node first frees what it can.
+    fn fill_disk(&self, at: usize) -> anyhow::Result<()> {
+        let disk = self.small_disk()?;
+        let mut filled = Ok(());
+        wait_for("the node reports a full disk", || {
+            filled = disk.fill();
+            filled.is_err() || self.is_disk_full(at)
+        })?;
+        filled
     }
 
     /// Restarts all nodes, so that their caches are empty and no earlier fault affects their decisions.
@@ -119,12 +172,13 @@ pub(super) fn measure_etcd(
             Fault::Paused => freeze(pid)?,
             Fault::Disk { sync, .. } => tracer = Some(delay_syncs(pid, sync, trace.path())?),
             Fault::Loss { percent } => start_loss(pid, percent, &followers)?,
+            Fault::KilledWithLeaderboards | Fault::FullDisk => bail!("etcd has no leaderboards"),
         }
         Ok(())
     })?;
     drop(tracer);
     match fault {
-        Fault::Killed | Fault::Paused => {}
+        Fault::Killed | Fault::Paused | Fault::KilledWithLeaderboards | Fault::FullDisk => {}
         Fault::Disk { .. } => {
             ensure!(std::fs::read_to_string(trace.path())?.contains("DELAYED"), "strace delayed no sync");
         }
