@@ -374,6 +374,11 @@ impl TestCluster {
         .with_context(|| format!("last transfers: {seen:?}"))
     }
 
+    /// Returns the sum of an integer from `/stats` over the running nodes.
+    pub fn total_stat(&self, name: &str) -> anyhow::Result<u64> {
+        (0..self.nodes()).filter(|at| !self.has_exited(*at)).map(|at| self.http(at).stat(name)).sum()
+    }
+
     /// Waits until a node detects that a peer is down. Until then, requests that it forwards to that peer are lost.
     pub fn wait_until_peer_down(&self, at: usize) -> anyhow::Result<()> {
         self.http(at).wait_until_peers_down(1)

@@ -23,7 +23,7 @@ use super::servers::start_configured;
 const REPLICAS: usize = 3;
 /// The node that fails and restarts. While it does, clients use the nodes before it.
 pub(super) const FAILING: usize = 2;
-/// During the outage, one in this many keys is overwritten, and as many keys are created.
+/// During each outage, one in this many keys is overwritten, and as many keys are created.
 const KEYS_PER_OVERWRITE: usize = 20;
 /// The number of overwritten keys, and of other keys, whose versions are compared on all owners after each step.
 const SAMPLED_KEYS: usize = 200;
@@ -105,9 +105,40 @@ fn measure(gramme: &Path, options: &Options) -> anyhow::Result<()> {
     })?;
     report.row("add a fourth node", Keys::Moved(data.keys * REPLICAS / cluster.nodes()), &added);
 
+    let before = data;
+    let data = Data { keys: before.keys + changed, overwritten: before.overwritten + changed };
+    let (handed_off, hints) = measure_handoff(&mut cluster, before, data)?;
+    let name = format!("hand off after an outage of one of four nodes ({hints} hints)");
+    report.row(&name, Keys::Moved(2 * changed * REPLICAS / cluster.nodes()), &handed_off);
+
     dataset::verify(&addresses(&cluster, cluster.nodes()), 0..data.keys, |number| data.value(number))?;
     println!("\nAll {} keys have the expected value.\n", data.keys);
     Ok(())
+}
+
+/// Changes the data from `before` to `after` during an outage in which another node stores hints, and measures the return of
+/// the failed node. Also returns the number of hints that were waiting for it.
+fn measure_handoff(cluster: &mut TestCluster, before: Data, after: Data) -> anyhow::Result<(Step, u64)> {
+    fail(cluster)?;
+    (FAILING + 1..cluster.nodes()).try_for_each(|at| cluster.wait_until_peer_down(at))?;
+    let ranges = [before.overwritten..after.overwritten, before.keys..after.keys];
+    let written: usize = ranges.iter().map(ExactSizeIterator::len).sum();
+    for range in ranges {
+        dataset::write(&addresses(cluster, FAILING), range, |number| after.value(number))?;
+    }
+    wait_until_idle(&running(cluster))?;
+    // The failed node owns about three quarters of the keys.
+    let hints = cluster.total_stat("hints_pending")?;
+    ensure!(2 * hints >= written as u64, "the nodes store only {hints} hints after {written} writes");
+    let delivered_before = cluster.total_stat("hints_delivered_total")?;
+    let step = Step::measure(cluster, after, true, |cluster| {
+        cluster.restart(FAILING)?;
+        let cluster = &*cluster;
+        poll(cluster, || cluster.total_stat("hints_pending").is_ok_and(|pending| pending == 0))
+    })?;
+    let delivered = cluster.total_stat("hints_delivered_total")?.saturating_sub(delivered_before);
+    ensure!(delivered >= hints, "the nodes have delivered only {delivered} of {hints} hints");
+    Ok((step, hints))
 }
 
 /// The expected contents of the cluster.

@@ -16,7 +16,7 @@ use rustix::process::Signal;
 
 use super::application::{Application, PLANS, Page, parse};
 use super::host::{Host, fill_disk, mount_disk};
-use super::record::{Recorder, Tolerance};
+use super::record::{Handoff, Recorder, Tolerance};
 
 /// The duration of a failure that ends by itself.
 const OUTAGE: Duration = Duration::from_secs(30);
@@ -28,6 +28,8 @@ pub(super) const STEP_TIMEOUT: Duration = Duration::from_secs(1_800);
 const MIN_CERTIFICATE_LIFETIME: Duration = Duration::from_secs(120 * 86_400);
 /// The maximum time from a jump to the renewal of a certificate.
 const RENEWAL_TIMEOUT: Duration = Duration::from_secs(120);
+/// The pause between requests for the progress of hinted handoff, which compete with the load.
+const HINT_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The number of keys that are deleted and restored.
 const ARCHIVE_KEYS: usize = 200;
 /// The file that fills a disk, relative to the store.
@@ -40,6 +42,7 @@ pub(super) enum Event {
     RollingRestart,
     Upgrade,
     AddNode,
+    KillOneOfFour,
     RemoveNode,
     RotateCa,
     RotateSecret,
@@ -67,6 +70,7 @@ impl Event {
             Self::RollingRestart => ("Rolling restart", Reconnections),
             Self::Upgrade => ("Upgrade", Reconnections),
             Self::AddNode => ("Add a node", Nothing),
+            Self::KillOneOfFour => ("One of four nodes killed for 30 s", Failures),
             Self::RemoveNode => ("Remove a node", Reconnections),
             Self::RotateCa => ("Rotate the CA", Nothing),
             Self::RotateSecret => ("Rotate a secret", Nothing),
@@ -110,6 +114,7 @@ impl Operator<'_> {
             Event::RollingRestart => self.restart_all(),
             Event::Upgrade => self.upgrade(),
             Event::AddNode => self.add_node(),
+            Event::KillOneOfFour => self.kill_one_of_four(),
             Event::RemoveNode => self.remove_node(),
             Event::RotateCa => self.rotate_ca(),
             Event::RotateSecret => self.rotate_secret(),
@@ -222,6 +227,29 @@ impl Operator<'_> {
         self.recorder.observe(&self.cluster);
         self.commit("plan add n4 --zone a")?;
         self.deploy();
+        Ok(())
+    }
+
+    /// Kills a node while there are more nodes than replicas, and checks that it receives its missed writes as hints.
+    fn kill_one_of_four(&mut self) -> anyhow::Result<()> {
+        ensure!(self.cluster.nodes() > 3, "add a node first");
+        // This node is alone in its zone, so it owns every partition.
+        self.cluster.kill(1)?;
+        sleep(OUTAGE);
+        let delivered_before = self.cluster.total_stat("hints_delivered_total")?;
+        let hints = self.cluster.total_stat("hints_pending")?;
+        let started_at = Instant::now();
+        self.start(1, &[])?;
+        ensure!(hints > 0, "no node has stored a hint during the outage");
+        // The load can add a hint at any time, so the backlog need not be empty at the moment of a poll.
+        wait_up_to(STEP_TIMEOUT, "the hints are delivered", || {
+            sleep(HINT_POLL_INTERVAL);
+            self.cluster
+                .total_stat("hints_delivered_total")
+                .is_ok_and(|total| total >= delivered_before + hints)
+        })?;
+        self.wait_until_healthy()?;
+        self.recorder.lock().handoff = Some(Handoff { hints, until_healthy: started_at.elapsed() });
         Ok(())
     }
 

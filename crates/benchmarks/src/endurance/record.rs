@@ -111,6 +111,15 @@ pub(super) struct Replication {
     pub(super) written_bytes: u64,
 }
 
+/// The return of a node for which other nodes have stored hints.
+#[derive(Clone, Copy)]
+pub(super) struct Handoff {
+    /// The number of hints at the end of the outage.
+    pub(super) hints: u64,
+    /// The time from the node's start until the hints were delivered and the cluster was healthy.
+    pub(super) until_healthy: Duration,
+}
+
 /// The resources that one node uses.
 #[derive(Clone, Copy, Default, Deserialize)]
 pub(super) struct Usage {
@@ -161,6 +170,7 @@ pub(super) struct Record {
     pub(super) peak_disk_bytes: u64,
     /// The rate at which a node has recovered from a lost disk.
     pub(super) recovery_bytes_per_second: Option<f64>,
+    pub(super) handoff: Option<Handoff>,
     /// The errors of events and of the final read.
     pub(super) errors: Vec<anyhow::Error>,
     /// The results since the last sample.

@@ -8,7 +8,9 @@ use plotters::coord::Shift;
 use plotters::prelude::*;
 use xtask::run::markdown;
 
-use super::record::{LATE, NO_EVENT, Period, Record, Replication, Results, Sample, Tolerance, Usage};
+use super::record::{
+    Handoff, LATE, NO_EVENT, Period, Record, Replication, Results, Sample, Tolerance, Usage,
+};
 
 /// The shortest final period that shows a trend. In a shorter one, the nodes are still settling after the last event.
 const MIN_FINAL_PERIOD: Duration = Duration::from_secs(600);
@@ -133,17 +135,22 @@ fn peak(record: &Record, measure: fn(&Usage) -> u64) -> u64 {
     record.samples.iter().map(|sample| sample.max(measure)).max().unwrap_or_default()
 }
 
-/// Returns the longest backlog, the rate of recovery, and the peaks and trends of the resources.
+/// Returns the longest backlog, the speed of recovery and hinted handoff, and the peaks and trends of the resources.
 pub(super) fn resources(record: &Record) -> String {
     let backlog = record.periods.iter().map(|period| period.backlog).max().unwrap_or_default();
     let recovery = record
         .recovery_bytes_per_second
         .map(|rate| format!("A lost disk was recovered at {:.1} MB/s. ", rate / 1e6));
+    let handoff = record.handoff.map(|Handoff { hints, until_healthy }| {
+        let seconds = until_healthy.as_secs_f64();
+        format!("After an outage that left {hints} hints, the cluster was healthy in {seconds:.1} s. ")
+    });
     let peaks = format!(
-        "A client was behind for at most {} s. {}A node used at most {} MB of memory and {} MB of disk space. The whole \
+        "A client was behind for at most {} s. {}{}A node used at most {} MB of memory and {} MB of disk space. The whole \
          test used {:.1} GB of disk space.",
         backlog.as_secs(),
         recovery.unwrap_or_default(),
+        handoff.unwrap_or_default(),
         peak(record, |usage| usage.memory_bytes) / 1_000_000,
         peak(record, |usage| usage.disk_bytes) / 1_000_000,
         record.peak_disk_bytes as f64 / 1e9,
