@@ -2,6 +2,7 @@
 
 mod export;
 mod restore;
+mod restore_memory;
 
 use std::time::Duration;
 
@@ -23,6 +24,7 @@ use gramme_wire::peer::RangeDigest;
 use hyper::http::request::Parts;
 use hyper::http::{HeaderValue, StatusCode, Uri};
 
+use self::restore_memory::MemoryPlan;
 use crate::admin::json_response;
 use crate::body::PendingBody;
 use crate::error::HttpError;
@@ -198,9 +200,10 @@ pub(crate) async fn restore(handle: &Handle, parts: &Parts, body: &mut Body) -> 
     let (body, mut reservation) =
         PendingBody::new(&parts.headers, body).read(handle, MAX_BODY_BYTES, Vec::new()).await?;
     let rows = Row::read_all(&body).map_err(|error| HttpError::bad_request("bad-body", error.to_string()))?;
-    reservation.resize(reservation.bytes() + restore::decoded_bytes(&rows)).await?;
+    let memory_plan = MemoryPlan::new(handle, &rows).await;
+    reservation.resize(reservation.bytes() + memory_plan.reserved_bytes()).await?;
     let mut response = RestoreResponse::default();
-    for (key, result) in restore::restore(handle, rows, &options).await? {
+    for (key, result) in restore::restore(handle, rows, &memory_plan, &options).await? {
         match result {
             Ok(outcome) => *response.keys.entry(outcome).or_default() += 1,
             // The client retries the whole batch. Keys that were already written are then unchanged.

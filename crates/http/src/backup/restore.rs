@@ -20,8 +20,8 @@ use gramme_admin::rows::Row;
 use gramme_api::{ClientGet, ClientPut, ClientRequest, Response, Scope};
 use gramme_gossip::MemberState;
 use gramme_object::{
-    Command, ConflictResolution, ETag, Expiry, Key, MutationError, Object, TimeBounds, VisibleObject,
-    VisibleSibling, WriteOp, has_collection,
+    Command, ConflictResolution, Content, ETag, Expiry, Key, MutationError, Object, TimeBounds, ValueView,
+    VisibleObject, VisibleSibling, WriteOp,
 };
 use gramme_quorum::{GetError, GetOptions, PutError, PutOptions, Quorum, RetryClass};
 use gramme_runtime::driver::Handle;
@@ -29,13 +29,14 @@ use gramme_runtime::requests::{RequestError, read, write};
 use hyper::http::StatusCode;
 use tokio::task::JoinSet;
 
+use super::restore_memory::MemoryPlan;
 use crate::error::HttpError;
 
 /// The maximum number of keys that are restored concurrently.
 const MAX_CONCURRENT_RESTORES: usize = 64;
-/// The memory that writing a collection of small members takes, relative to the size of its row.
-const DECODED_FACTOR: usize = 16;
 const SHUTTING_DOWN: RequestError = RequestError::ShuttingDown { is_write: true };
+
+type KeyResult = (Key, Result<Outcome, HttpError>);
 
 #[derive(Clone, Debug)]
 pub(super) struct Options {
@@ -47,30 +48,39 @@ pub(super) struct Options {
     pub(super) read: GetOptions,
 }
 
-/// Returns the memory that restoring `rows` needs beyond their own size, in bytes.
-pub(super) fn decoded_bytes(rows: &[Row]) -> usize {
-    let collections = rows.iter().filter(|row| has_collection(&row.object) == Some(true));
-    collections.map(|row| DECODED_FACTOR * row.object.len()).sum()
-}
-
 /// Restores `rows`, and returns the result for each key. A key that fails does not prevent the others.
+///
+/// The caller must have reserved the memory of `memory_plan`.
 pub(super) async fn restore(
     handle: &Handle,
     rows: Vec<Row>,
+    memory_plan: &MemoryPlan,
     options: &Options,
-) -> Result<Vec<(Key, Result<Outcome, HttpError>)>, HttpError> {
+) -> Result<Vec<KeyResult>, HttpError> {
     if options.delivered_at_ms.is_some() {
         check_members(handle).await?;
     }
-    let mut results: Vec<(Key, Result<Outcome, HttpError>)> = Vec::new();
-    let mut tasks = JoinSet::new();
+    let mut results: Vec<KeyResult> = Vec::new();
+    let mut tasks: JoinSet<(KeyResult, usize)> = JoinSet::new();
     let mut buckets = BTreeMap::new();
-    for Row { key, object, .. } in rows {
-        if tasks.len() >= MAX_CONCURRENT_RESTORES
+    let mut free_bytes = memory_plan.reserved_bytes();
+    for (index, Row { key, object, .. }) in rows.into_iter().enumerate() {
+        let need = match memory_plan.need(index) {
+            Ok(need) => need,
+            Err(error) => {
+                results.push((key, Err(error)));
+                continue;
+            }
+        };
+        while (tasks.len() >= MAX_CONCURRENT_RESTORES || need > free_bytes)
             && let Some(finished) = tasks.join_next().await
         {
-            results.push(finished.map_err(|_| SHUTTING_DOWN)?);
+            let (result, freed_bytes) = finished.map_err(|_| SHUTTING_DOWN)?;
+            results.push(result);
+            free_bytes += freed_bytes;
         }
+        // The reservation covers the largest row.
+        free_bytes -= need;
         let resolution = conflict_resolution(handle, &key, &mut buckets).await;
         let expects_missing =
             matches!(results.last(), None | Some((_, Ok(Outcome::Restored | Outcome::Expired))));
@@ -80,11 +90,12 @@ pub(super) async fn restore(
             let result =
                 async { restore_key(&handle, &key, &object, resolution?, expects_missing, &options).await }
                     .await;
-            (key, result)
+            ((key, result), need)
         });
     }
     while let Some(finished) = tasks.join_next().await {
-        results.push(finished.map_err(|_| SHUTTING_DOWN)?);
+        let (result, _) = finished.map_err(|_| SHUTTING_DOWN)?;
+        results.push(result);
     }
     Ok(results)
 }
@@ -247,9 +258,20 @@ fn is_same(one: &VisibleSibling<'_>, other: &VisibleSibling<'_>) -> bool {
     let is_same_collection = || {
         let collections =
             one.content.zip(other.content).filter(|(one, other)| one.is_crdt() && other.is_crdt());
-        collections.is_some_and(|(one, other)| one.value() == other.value())
+        collections.is_some_and(|(one, other)| has_same_members(one, other))
     };
     one.expires_at_ms == other.expires_at_ms && (one.content == other.content || is_same_collection())
+}
+
+/// Compares two CRDT values without decoding them as a whole, because no memory is reserved for a key's current value.
+fn has_same_members(one: &Content, other: &Content) -> bool {
+    match (&one.view(), &other.view()) {
+        (ValueView::String(one), ValueView::String(other)) => one == other,
+        (ValueView::Hash(one), ValueView::Hash(other)) => one.fields().eq(other.fields()),
+        (ValueView::Set(one), ValueView::Set(other)) => one.names().eq(other.names()),
+        (ValueView::SortedSet(one), ValueView::SortedSet(other)) => one.members().eq(other.members()),
+        _ => false,
+    }
 }
 
 /// Returns a put of `value` without a context. A strict key receives a new fencing token.

@@ -13,7 +13,8 @@ use gramme_admin::status::StatusResponse;
 use gramme_api::StrictKeys;
 use gramme_backup::{Location, Manifest, Pack, ReadClaim, Reader, RestoreScope};
 use gramme_config::exit::{NOT_FOUND, REJECTED, exit_error};
-use gramme_object::{BucketType, Key};
+use gramme_object::{BucketType, Key, has_collection};
+use parking_lot::RwLock;
 
 use super::properties::{self, Differences, Policy};
 use super::source::{successful, wait_for_handoff, with_retries};
@@ -41,6 +42,9 @@ pub(super) struct Target {
     pub(super) client: HttpClient,
     path: String,
     strict_keys: StrictKeys,
+    /// The lock that a request with a large collection holds exclusively, and that all other requests share. Such a request can
+    /// take most of a node's memory, so others would wait for it there and time out.
+    turn: RwLock<()>,
 }
 
 /// The rows buffered for the next restore request, and the totals of earlier requests.
@@ -48,6 +52,7 @@ pub(super) struct Target {
 pub(super) struct Batch {
     rows: usize,
     body: Vec<u8>,
+    has_large_collection: bool,
     pub(super) totals: Totals,
 }
 
@@ -153,7 +158,7 @@ impl Target {
             path += DRY_RUN;
         }
         let strict_keys = fetch_strict_keys(&client)?;
-        Ok(Self { client, path, strict_keys })
+        Ok(Self { client, path, strict_keys, turn: RwLock::new(()) })
     }
 
     /// Waits until the owners have all acknowledged writes, so that later batches cannot replace one. Not for a dry run.
@@ -176,6 +181,8 @@ impl Target {
     pub(super) fn add(&self, batch: &mut Batch, row: &Row) -> anyhow::Result<()> {
         row.write_to(&mut batch.body);
         batch.rows += 1;
+        batch.has_large_collection |=
+            row.object.len() >= MAX_BATCH_BYTES && has_collection(&row.object) == Some(true);
         batch.totals.hidden += u64::from(row.key.is_strict() && self.strict_keys.is_hidden(&row.key));
         if batch.rows >= MAX_BATCH_ROWS || batch.body.len() >= MAX_BATCH_BYTES {
             self.send(batch)
@@ -190,7 +197,13 @@ impl Target {
         }
         // Retrying is safe because the node skips values that it already has.
         let request = request(self.path.clone(), std::mem::take(&mut batch.body));
-        let response = successful(with_retries(&self.client, PATIENCE, &request)?)?;
+        let response = if std::mem::take(&mut batch.has_large_collection) {
+            let _exclusive = self.turn.write();
+            successful(with_retries(&self.client, PATIENCE, &request)?)?
+        } else {
+            let _shared = self.turn.read();
+            successful(with_retries(&self.client, PATIENCE, &request)?)?
+        };
         let RestoreResponse { keys, rejected } = parse_json(&response.body)?;
         batch.totals.add(Totals { outcomes: keys, rejected: rejected.len() as u64, ..Totals::default() });
         for RejectedKey { key, reason } in &rejected {

@@ -7,6 +7,7 @@
 mod drill;
 mod faulty_proxy;
 mod import;
+mod limits;
 mod s3;
 
 use std::io::{BufRead, BufReader, Read, Write};
