@@ -1,5 +1,6 @@
 //! Integration tests that drive a single replica one input at a time and control when its commits complete.
 
+mod background;
 mod bulk_copy;
 mod catch_up;
 mod clocks;

@@ -1,10 +1,13 @@
 //! Tests that backups and restores stay within the limits of a node.
 
-use anyhow::ensure;
+use std::process::Stdio;
+
+use anyhow::{Context, ensure};
 use gramme_testkit::processes::peak_rss_bytes;
 use gramme_testkit::programs::text;
 use gramme_testkit::redis::RawClient;
-use gramme_testkit::{TestCluster, supervise};
+use gramme_testkit::{TestCluster, supervise, wait_for};
+use xtask::run::ChildGuard;
 
 use super::expect;
 
@@ -64,4 +67,34 @@ fn restore_stays_within_memory_of_smaller_node() -> anyhow::Result<()> {
         redis.expect(&format!("SCARD large{number}"), &format!(":{LARGE_MEMBERS}|"))?;
     }
     redis.expect("EXISTS huge", ":0|")
+}
+
+#[test]
+fn status_shows_share_of_running_backup() -> anyhow::Result<()> {
+    supervise!();
+    let directory = tempfile::tempdir()?;
+    let (cluster, mut redis) = start(TARGET_MIB)?;
+    cluster.run(&["transfers", "--limit", "1"])?;
+    // At that limit, the backup is still running when the test ends it.
+    let value = "x".repeat(500_000);
+    (0..80).try_for_each(|key| redis.expect(&format!("SET {key} {value}"), "+OK|"))?;
+    // The exit code reports that a cluster of one node is not healthy.
+    let shows_export = || {
+        let printed = String::from_utf8(cluster.command().arg("status").output()?.stdout)?;
+        ensure!(printed.contains("(this node)"), "{printed}");
+        let shares = printed
+            .lines()
+            .find_map(|line| line.strip_prefix("background work at this node may use, in MiB/s: "));
+        anyhow::Ok(shares.is_some_and(|shares| shares.split(", ").any(|share| share.starts_with("export "))))
+    };
+    let mut command = cluster.command();
+    command.args(["backup", "--create"]).arg(directory.path()).stdout(Stdio::null());
+    let backup = ChildGuard(command.spawn().context("cannot start the backup")?);
+    wait_for("the status shows the share of the backup", || shows_export().is_ok_and(|is_shown| is_shown))?;
+    cluster.http(0).wait_for_status("the backup has most of the limit", |status| {
+        let shares = &status.background.shares;
+        shares.get("export").is_some_and(|share| *share > 1 << 19) && shares.values().sum::<u64>() <= 1 << 20
+    })?;
+    drop(backup);
+    wait_for("the status omits the idle job", || shows_export().is_ok_and(|is_shown| !is_shown))
 }
