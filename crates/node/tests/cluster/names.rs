@@ -7,6 +7,9 @@ use gramme_testkit::proxy::PathFaults;
 use gramme_testkit::redis::{RawClient, set_strict_keys};
 use gramme_testkit::{TestCluster, supervise, wait_for};
 
+/// The number of times that a test may lose its race with repair. Each attempt takes several seconds.
+const MAX_HIDE_ATTEMPTS: u32 = 10;
+
 fn expect(cluster: &TestCluster, command: &str, code: i32, part: &str) -> anyhow::Result<String> {
     crate::backup::expect(cluster, &Vec::from_iter(command.split(' ')), code, part)
 }
@@ -99,7 +102,14 @@ fn hidden_plain_key_is_reached_only_on_request() -> anyhow::Result<()> {
     let cluster = TestCluster::builder(3).proxy().start()?;
     let run = |command: &str, code, part| expect(&cluster, command, code, part);
     run("props 0 r=1 w=1", 0, "")?;
-    while !try_to_hide_key(&cluster)? {}
+    let mut attempts = 1;
+    while !try_to_hide_key(&cluster)? {
+        ensure!(
+            attempts < MAX_HIDE_ATTEMPTS,
+            "repair was faster than the change of strict_keys in all {attempts} attempts"
+        );
+        attempts += 1;
+    }
     run("props 0 r=all w=all", 0, "")?;
 
     run("get 0/lock --hidden", 0, "outdated")?;
