@@ -11,6 +11,7 @@ mod sled;
 use std::fmt;
 use std::ops::Bound;
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -234,7 +235,7 @@ pub trait Engine: Send + Sync + fmt::Debug {
 
     /// Runs one step of a compaction that needs at most `space` bytes of free space. Returns `false` if none was due or fit.
     ///
-    /// This method and [`Self::reclaim`] must be called from one thread.
+    /// This method and [`Self::reclaim`] must be called by one thread at a time.
     ///
     /// # Errors
     ///
@@ -262,9 +263,46 @@ pub trait Engine: Send + Sync + fmt::Debug {
         Ok(())
     }
 
+    /// Returns the operations that erase rows from the engine's files, or `None` if the engine has none.
+    fn as_erasable(&self) -> Option<&dyn Erasable> {
+        None
+    }
+
     /// Returns `true` if rows survive a process exit. Otherwise the log is never truncated and is replayed in
     /// full.
     fn is_persistent(&self) -> bool;
+}
+
+/// The progress that one call of [`Erasable::erase`] has made.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ErasureStep {
+    /// The number of bytes that the step has read and written.
+    pub processed_bytes: u64,
+    /// The size of the files that remain. Compactions can increase it.
+    pub remaining_bytes: u64,
+}
+
+/// An engine that can remove all overwritten and deleted rows, including their keys, from its files.
+///
+/// Neither [`Self::start_erasure`] nor [`Self::erase`] may run at the same time as [`Engine::compact`] or [`Engine::reclaim`].
+pub trait Erasable {
+    /// Starts an erasure of the rows that have been overwritten or deleted so far. It includes any unfinished one.
+    fn start_erasure(&self);
+
+    /// Runs one step of the erasure, which needs space for at most one table. Returns `None` once the erased rows are only in
+    /// [unused files](Self::unused_files).
+    ///
+    /// # Errors
+    ///
+    /// Returns [`EngineError`] if a table cannot be read, or its copy does not fit. No rows are lost, and the step can be repeated.
+    fn erase(&self, supervisor: &Supervisor) -> Result<Option<ErasureStep>, EngineError>;
+
+    /// Returns the files that wait for their deletion or are being written. The deletion of all others is durable.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`EngineError`] if the directory cannot be listed or synced.
+    fn unused_files(&self) -> Result<Vec<PathBuf>, EngineError>;
 }
 
 /// Runs an engine operation and converts errors and panics to `EngineError`. Corrupt files can make engines

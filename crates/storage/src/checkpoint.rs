@@ -39,6 +39,8 @@ pub(crate) enum CheckpointRequest {
     IfNeeded,
     /// Start a checkpoint now, and reply when it is done.
     Now(Sender<()>),
+    /// Closes the open log segment and runs a checkpoint, which deletes it, unless the space policy objects. Replies in any case.
+    DeleteLog(Sender<()>),
     Stop,
 }
 
@@ -98,6 +100,14 @@ impl Checkpointer {
                     // The checkpoint must include all batches that were submitted before this request.
                     if self.call_committer(CommitterCommand::Barrier).is_ok() {
                         self.consider_checkpoint(Trigger::Caller);
+                    }
+                    let _ = done.send(());
+                }
+                Ok(CheckpointRequest::DeleteLog(done)) => {
+                    if self.shared.policy.should_checkpoint(&self.shared.sizes(), Trigger::Caller)
+                        && self.call_committer(CommitterCommand::Rotate).is_ok()
+                    {
+                        self.checkpoint();
                     }
                     let _ = done.send(());
                 }

@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use gramme_engine::{Allowance, EngineError, Fault, Supervisor};
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::shared::{SPACE_CHECK_INTERVAL, Shared};
 use crate::space::{Sizes, SpacePolicy};
@@ -63,21 +63,25 @@ impl Activity {
     }
 }
 
+/// Returns the supervisor that applies the space policy to background work, and ends it when the store stops.
+pub(crate) fn supervisor(shared: Arc<Shared>) -> Supervisor {
+    let activity = Mutex::new(Activity { operations: 0, at: Instant::now() });
+    Arc::new(move |unfinished| {
+        shared.space().unfinished = unfinished;
+        if shared.is_stopping.load(Ordering::Acquire) {
+            return Allowance { bytes: 0, is_urgent: true };
+        }
+        // Pauses leave the disk to commits and reads. Without those, they would only prolong a backlog.
+        let operations = read(&shared.counters.batches) + read(&shared.counters.engine_reads);
+        let is_idle = activity.lock().is_idle(operations, Instant::now());
+        let allowance = shared.policy.allowance(&shared.sizes());
+        Allowance { is_urgent: allowance.is_urgent || is_idle, ..allowance }
+    })
+}
+
 impl Compactor {
     pub(crate) fn new(shared: Arc<Shared>) -> Self {
-        let supervised = Arc::clone(&shared);
-        let activity = Mutex::new(Activity { operations: 0, at: Instant::now() });
-        let supervisor = Arc::new(move |unfinished| {
-            supervised.space().unfinished = unfinished;
-            if supervised.is_stopping.load(Ordering::Acquire) {
-                return Allowance { bytes: 0, is_urgent: true };
-            }
-            // Pauses leave the disk to commits and reads. Without those, they would only prolong a backlog.
-            let operations = read(&supervised.counters.batches) + read(&supervised.counters.engine_reads);
-            let is_idle = activity.lock().is_idle(operations, Instant::now());
-            let allowance = supervised.policy.allowance(&supervised.sizes());
-            Allowance { is_urgent: allowance.is_urgent || is_idle, ..allowance }
-        });
+        let supervisor = supervisor(Arc::clone(&shared));
         let retry_at = Instant::now();
         Self {
             shared,
@@ -95,14 +99,18 @@ impl Compactor {
     /// Runs until the store stops. Unpark the thread to make it look for work at once.
     pub(crate) fn run(mut self) {
         gramme_engine::lower_thread_priority();
-        while !self.shared.is_stopping.load(Ordering::Acquire) && !self.shared.has_failed() {
-            self.shared.adjust_reserve();
+        let shared = Arc::clone(&self.shared);
+        while !shared.is_stopping.load(Ordering::Acquire) && !shared.has_failed() {
+            shared.adjust_reserve();
+            let turn = shared.rewriting.lock();
             let has_compacted = self.compact();
             // A step of a compaction adds a table to the pass, which must still advance.
             if has_compacted && self.pass.is_some() {
                 self.reclaim();
             }
-            if !self.reclaim() && !has_compacted {
+            let has_reclaimed = self.reclaim();
+            MutexGuard::unlock_fair(turn);
+            if !has_reclaimed && !has_compacted {
                 std::thread::park_timeout(SPACE_CHECK_INTERVAL);
             }
         }

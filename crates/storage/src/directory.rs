@@ -101,6 +101,15 @@ impl Directory {
         }
     }
 
+    /// Returns the files and directories with rows that repairs have left, if the store uses the engine `number`.
+    pub(crate) fn leftovers(&self, number: u64) -> io::Result<Vec<PathBuf>> {
+        let mut paths = list(&self.path)?;
+        paths.retain(|path| {
+            quarantine_number(path).is_some() || engine_number(path).is_some_and(|other| other != number)
+        });
+        Ok(paths)
+    }
+
     /// Keeps the files at or below `paths` in a new quarantine directory, so that they outlast their deletion.
     ///
     /// The files stay in place, so a repair that is interrupted after this call can start again. It then skips the files

@@ -2,6 +2,7 @@
 
 pub use crate::batch::{BatchOp, Namespace, RowKey, WriteBatch};
 pub use crate::directory::{quarantine_directories, space_shortfall};
+pub use crate::erase::EraseError;
 pub use crate::error::{CommitError, OpenError, ReadError};
 pub use crate::events::{CommitEvent, DiskPressure, Event, Hooks};
 pub use crate::index_scan::IndexRange;
@@ -14,5 +15,5 @@ pub use crate::store::{OpenedStore, PartitionRow, ReopenReason, RepairNeed, Stor
 pub use crate::unreadable::UnreadableFile;
 pub use crate::verify::Corruption;
 pub use gramme_engine::{
-    Engine, EngineError, EngineKind, EngineOp, Fault, MAX_COMPACTION_FILES, max_engine_files,
+    Engine, EngineError, EngineKind, EngineOp, ErasureStep, Fault, MAX_COMPACTION_FILES, max_engine_files,
 };

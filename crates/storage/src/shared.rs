@@ -98,6 +98,8 @@ pub(crate) struct Shared {
     /// The timer of the checkpointer's current engine call, if one is in progress.
     engine_call: Mutex<Option<CallTimer>>,
     space: Mutex<Space>,
+    /// Held during a step of the compactor or of an erasure, which must take turns.
+    pub(crate) rewriting: Mutex<()>,
     /// Whether the last write to the log failed for lack of space.
     pub(crate) is_log_full: AtomicBool,
     pub(crate) is_stopping: AtomicBool,
@@ -134,6 +136,7 @@ impl Shared {
             has_engine_failed: AtomicBool::new(false),
             engine_call: Mutex::new(None),
             space: Mutex::default(),
+            rewriting: Mutex::default(),
             is_log_full: AtomicBool::new(false),
             is_stopping: AtomicBool::new(false),
             directory,

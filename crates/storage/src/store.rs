@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use gramme_base::ClusterVersion;
-use gramme_engine::EngineKind;
+use gramme_engine::{EngineKind, ErasureStep};
 use gramme_log::raw::{Fault, LogWriter, Position, create_private_dir};
 use gramme_merkle::Leaf;
 use gramme_ring::PartitionId;
@@ -24,6 +24,7 @@ use crate::checkpoint::{CheckpointRequest, Checkpointer};
 use crate::committer::{Committer, CommitterCommand};
 use crate::compactor::Compactor;
 use crate::directory::{Directory, Identity, identity_path, with_copy};
+use crate::erase::{self, EraseError, Erasure};
 use crate::error::{OpenError, ReadError};
 use crate::events::{DiskPressure, Hooks};
 use crate::index_scan::{self, IndexRange};
@@ -515,6 +516,32 @@ impl Store {
         if self.checkpoints.send(CheckpointRequest::Now(done)).is_ok() {
             let _ = wait.recv();
         }
+    }
+
+    /// Checks that the store's engine supports [`Self::erase`].
+    ///
+    /// # Errors
+    ///
+    /// Returns [`EraseError::Unsupported`] if it does not.
+    pub fn check_erasable(&self) -> Result<(), EraseError> {
+        erase::erasable(&self.shared).map(drop)
+    }
+
+    /// Removes the rows that the batches so far have overwritten or deleted from all files. This reads the whole store, and
+    /// needs free space for a checkpoint and for one table. Reads and writes continue.
+    ///
+    /// Calls `on_step` after each table, so that the caller can pause, and ends soon after `should_stop` returns `true`.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`EraseError`] if such rows may remain. No data is lost.
+    pub fn erase(
+        &self,
+        should_stop: impl Fn() -> bool + Send + Sync + 'static,
+        on_step: impl FnMut(ErasureStep),
+    ) -> Result<(), EraseError> {
+        let submitted = self.submissions.lock().next - 1;
+        Erasure::new(&self.shared, Arc::new(should_stop))?.run(submitted, &self.checkpoints, on_step)
     }
 
     /// Commits all submitted batches, writes a checkpoint if it fits, and closes the store.

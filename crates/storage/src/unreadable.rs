@@ -18,6 +18,9 @@ use crate::error::OpenError;
 use crate::manifest::Manifest;
 use crate::options::Options;
 
+/// The temporary name of a file's readable blocks. The engines and the log ignore a file with this name.
+pub(crate) const COPY_NAME: &str = "._copy";
+
 const READ_BYTES: usize = 1 << 20;
 /// The unit in which unreadable bytes are given up.
 const BLOCK_BYTES: usize = 4 << 10;
@@ -111,8 +114,7 @@ impl UnreadableFile {
             Manifest::read(&directory.manifest()).map(|manifest| manifest.replay_from).unwrap_or_default();
         directory.quarantine(files.iter().map(|file| file.path.clone())).map_err(OpenError::io(store))?;
         for Self { path, .. } in &files {
-            // The engines and the log ignore a file with this name.
-            let copy = path.with_file_name("._copy");
+            let copy = path.with_file_name(COPY_NAME);
             let mut replace = || {
                 let offset = copy_readable_blocks(path, &copy)?;
                 // Zeros in the log can pass for a torn tail.

@@ -7,6 +7,7 @@
 //! A write adds a run. Compactions merge runs (`schedule.rs`), one table at a time. Every change first writes and syncs its
 //! new tables, then replaces the table list (`list.rs`), and then deletes the tables that are no longer listed.
 
+mod erase;
 mod list;
 mod read;
 mod repair;
@@ -33,8 +34,10 @@ use self::list::TableList;
 pub use self::repair::{LostKeys, TableRepair, suspect_tables, verify_tables};
 use self::schedule::{Merge, Purpose, Schedule};
 use self::table::{Pacer, TableOpener, TableWriter, file_bytes, row_bytes, stored_bytes};
-use self::tree::{Keys, Run, Span, Tree, successor};
-use crate::{Engine, EngineError, EngineOp, EngineSizes, Fault, ScanRange, Supervisor, Usage, Visit};
+use self::tree::{Keys, Run, RunId, Span, Tree, successor};
+use crate::{
+    Engine, EngineError, EngineOp, EngineSizes, Erasable, Fault, ScanRange, Supervisor, Usage, Visit,
+};
 
 /// The name of the engine in errors.
 const NAME: &str = "LSM";
@@ -59,6 +62,47 @@ pub(crate) struct LsmEngine {
     schedule: Mutex<Schedule>,
     /// During a pass of [`Engine::reclaim`], the tables that merges have written since its last step.
     merged_tables: Mutex<Option<Vec<u64>>>,
+    /// The tables that an erasure has yet to visit.
+    unerased: Mutex<BTreeSet<u64>>,
+}
+
+/// The rows of a table that reads depend on.
+struct NeededRows {
+    /// For each row of the table, whether it is needed.
+    rows: Vec<bool>,
+    /// Their share of the table's size.
+    fraction: f64,
+}
+
+impl NeededRows {
+    /// Reads a table of `run`, and passes the number of bytes so far to `on_row`.
+    fn find(
+        tree: &Tree,
+        run: RunId,
+        table: &Table,
+        mut on_row: impl FnMut(u64) -> io::Result<()>,
+    ) -> lsm_tree::Result<Self> {
+        let mut rows = Vec::new();
+        let mut needed_bytes = 0;
+        let mut all_bytes = 0;
+        for row in table.scan()? {
+            let row = row?;
+            let key = &row.key.user_key;
+            let keep = tree.is_current(run, table, key)?
+                && (!row.is_tombstone() || tree.get(..run, key)?.is_some_and(|older| !older.is_tombstone()));
+            rows.push(keep);
+            let bytes = stored_bytes(table, &row);
+            all_bytes += bytes;
+            needed_bytes += if keep { bytes } else { 0 };
+            on_row(all_bytes)?;
+        }
+        Ok(Self { rows, fraction: needed_bytes as f64 / all_bytes as f64 })
+    }
+
+    /// Returns `true` if there is space for a copy of these rows of `table`.
+    fn fits(&self, table: &Table, supervisor: &Supervisor) -> bool {
+        (file_bytes(table) as f64 * self.fraction) as u64 <= supervisor(0).bytes
+    }
 }
 
 impl fmt::Debug for LsmEngine {
@@ -91,6 +135,7 @@ impl LsmEngine {
                 is_list_uncertain: AtomicBool::default(),
                 schedule: Schedule::new(sizes).into(),
                 merged_tables: Mutex::default(),
+                unerased: Mutex::default(),
             })
         })
     }
@@ -130,6 +175,7 @@ impl LsmEngine {
             return Err(io::Error::other(error));
         }
         let old = std::mem::replace(&mut *self.tree.write(), Arc::new(tree));
+        self.unerased.lock().retain(|id| listed.contains(id));
         drop(lock);
         let unlisted: Vec<Table> =
             old.tables().filter(|table| !listed.contains(&table.id())).cloned().collect();
@@ -148,7 +194,9 @@ impl LsmEngine {
         let mut pacer = Pacer::new(supervisor);
         let mut merged = merge.keys.clone();
         let read_bytes = &Cell::new(0);
+        let is_unerased = Cell::new(false);
         let read = |run, table: &Table, keys| {
+            is_unerased.set(is_unerased.get() || self.unerased.lock().contains(&table.id()));
             self.opener.read_uncached(table, keys).inspect(move |row| match row {
                 Ok(row) => read_bytes.set(read_bytes.get() + row_bytes(row)),
                 Err(error) => self.schedule.lock().on_read_error(run, fault(error), Instant::now()),
@@ -176,6 +224,9 @@ impl LsmEngine {
         let mut space = merge.space;
         self.commit(|tree| {
             let before = tree.bytes();
+            if is_unerased.get() {
+                self.unerased.lock().extend(table.as_ref().map(Table::id));
+            }
             tree.replace_keys(merge.runs.clone(), &merged, table);
             // A purge may free no table, so each of its steps needs new space.
             if merge.purpose != Purpose::Purge {
@@ -191,35 +242,39 @@ impl LsmEngine {
     fn reclaim_table(&self, id: u64, min_gain: f64, supervisor: &Supervisor) -> lsm_tree::Result<()> {
         let tree = self.tree();
         let Some((run, table)) = tree.locate(id) else { return Ok(()) };
-        let mut is_needed = Vec::new();
-        let mut needed_bytes = 0;
-        let mut all_bytes = 0;
-        for row in table.scan()? {
-            let row = row?;
-            let key = &row.key.user_key;
-            let keep = tree.is_current(run, table, key)?
-                && (!row.is_tombstone() || tree.get(..run, key)?.is_some_and(|older| !older.is_tombstone()));
-            is_needed.push(keep);
-            let bytes = stored_bytes(table, &row);
-            all_bytes += bytes;
-            needed_bytes += if keep { bytes } else { 0 };
-        }
-        let fraction = needed_bytes as f64 / all_bytes as f64;
-        if fraction >= 1.0 - min_gain || (file_bytes(table) as f64 * fraction) as u64 > supervisor(0).bytes {
+        let needed = NeededRows::find(&tree, run, table, |_| Ok(()))?;
+        if needed.fraction >= 1.0 - min_gain || !needed.fits(table, supervisor) {
             return Ok(());
         }
+        let writer = self.copy_rows(table, needed, supervisor)?;
+        drop(tree);
+        let copy = writer.finish(&self.opener)?;
+        Ok(self.commit(|tree| {
+            // The copy keeps the tombstones of rows in the tables that the pass has skipped.
+            let mut unerased = self.unerased.lock();
+            if unerased.contains(&id) {
+                unerased.extend(copy.as_ref().map(Table::id));
+            }
+            tree.replace_table(id, copy.as_ref());
+        })?)
+    }
+
+    fn copy_rows(
+        &self,
+        table: &Table,
+        needed: NeededRows,
+        supervisor: &Supervisor,
+    ) -> lsm_tree::Result<TableWriter> {
         let mut writer = self.new_table(table.metadata.data_block_compression)?;
         let mut pacer = Pacer::new(supervisor);
-        for (row, is_needed) in table.scan()?.zip(is_needed) {
+        for (row, is_needed) in table.scan()?.zip(needed.rows) {
             let row = row?;
             if is_needed {
                 pacer.advance(writer.bytes(), writer.bytes())?;
                 writer.write(row)?;
             }
         }
-        drop(tree);
-        let copy = writer.finish(&self.opener)?;
-        Ok(self.commit(|tree| tree.replace_table(id, copy.as_ref()))?)
+        Ok(writer)
     }
 }
 
@@ -360,6 +415,10 @@ impl Engine for LsmEngine {
         let Some(id) = queue.pop() else { return Ok(()) };
         *self.merged_tables.lock() = (!queue.is_empty()).then(Vec::new);
         catch_panic("reclaim space", || self.reclaim_table(id, min_gain, supervisor))
+    }
+
+    fn as_erasable(&self) -> Option<&dyn Erasable> {
+        Some(self)
     }
 
     fn is_persistent(&self) -> bool {

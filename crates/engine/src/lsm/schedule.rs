@@ -114,6 +114,11 @@ impl Schedule {
         }
     }
 
+    pub(super) fn cancel_purges(&mut self) {
+        self.purges.clear();
+        self.merges.retain(|merge| merge.purpose != Purpose::Purge);
+    }
+
     /// Returns `true` if the caller should estimate the garbage, and pass it to [`Self::on_sampled`].
     pub(super) fn take_sampling(&mut self, tree: &Tree, space: u64) -> bool {
         let is_due = self.merges.is_empty()

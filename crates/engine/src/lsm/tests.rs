@@ -473,3 +473,53 @@ fn message_of_short_read_has_expected_numbers() {
     let of_longer_file = io::Error::new(error.kind(), error.to_string().replace("100", "120"));
     assert_eq!([error, of_longer_file].map(|error| fault(&error.into())), [Fault::Corrupt, Fault::Device]);
 }
+
+/// Returns `true` if a file of the engine contains `bytes`.
+fn is_in_files(fixture: &Fixture, bytes: &[u8]) -> bool {
+    let engine = fixture.directory.path();
+    let entries = [engine.to_owned(), table::directory(engine)]
+        .into_iter()
+        .flat_map(|directory| fs::read_dir(directory).expect("a directory"));
+    let mut files = entries.map(|entry| entry.expect("an entry").path()).filter(|path| path.is_file());
+    files.any(|path| fs::read(path).expect("a file").windows(bytes.len()).any(|window| window == bytes))
+}
+
+#[test]
+fn erasure_removes_rows_that_merges_copy_between_its_steps() {
+    let mut fixture = Fixture::new(SIZES);
+    let secrets = || (0..8).map(|write| write * ROWS_PER_WRITE + 1);
+    let part_of_value = |number: u64| [hash(number << 8 | 40), hash(number << 8 | 41)].concat();
+    for write in 0..8 {
+        fixture.insert(write);
+    }
+    // The merge of these runs has started, and does not include the deletes.
+    assert!(fixture.step(u64::MAX));
+    fixture.apply(secrets().map(|number| EngineOp::Remove(hash(number).into())));
+    assert!(secrets().all(|number| is_in_files(&fixture, &part_of_value(number))));
+    fixture.engine.start_erasure();
+    while fixture.engine.erase(&unlimited()).expect("a step").is_some() {
+        fixture.step(u64::MAX);
+    }
+    assert_eq!(fixture.engine.unused_files().expect("a list"), Vec::<PathBuf>::new());
+    assert!(!secrets().any(|number| is_in_files(&fixture, &part_of_value(number))));
+    fixture.settle();
+    fixture.reopen();
+    for number in 0..8 * ROWS_PER_WRITE {
+        let found = fixture.engine.get(&hash(number)).expect("a read");
+        let found = found.map(|value| EngineOp::Put(hash(number).into(), value.into()));
+        assert_eq!(found, (number % ROWS_PER_WRITE != 1).then(|| put(number)));
+    }
+}
+
+#[test]
+fn erasure_fails_without_space_and_continues_with_it() {
+    let fixture = Fixture::new(SIZES);
+    fixture.insert(0);
+    fixture.apply([EngineOp::Remove(hash(1).into())]);
+    fixture.engine.start_erasure();
+    let cramped: Supervisor = Arc::new(|_| Allowance { bytes: ROW_BYTES, is_urgent: true });
+    assert_eq!(fixture.engine.erase(&cramped).expect_err("no space").fault, Fault::NoSpace);
+    assert!(is_in_files(&fixture, &hash(1 << 8 | 40)));
+    while fixture.engine.erase(&unlimited()).expect("a step").is_some() {}
+    assert!(!is_in_files(&fixture, &hash(1 << 8 | 40)));
+}

@@ -306,6 +306,33 @@ impl Tree {
         self.remove_empty_runs();
     }
 
+    /// Returns the spans of each run, reduced to their first and last rows. Spans without rows are omitted.
+    pub(super) fn trimmed_spans(&self) -> lsm_tree::Result<Vec<(RunId, Vec<Span>)>> {
+        let mut runs = Vec::new();
+        for (id, run) in self.runs(..) {
+            let mut spans = Vec::new();
+            for Span { table, keys } in &run.spans {
+                let rows = || self.reader(table, false).range(keys.clone());
+                if let Some(first) = rows().next().transpose()?
+                    && let Some(last) = rows().next_back().transpose()?
+                {
+                    let keys = Slice::new(&first.key.user_key)..successor(&last.key.user_key);
+                    spans.push(Span { table: table.clone(), keys });
+                }
+            }
+            runs.push((id, spans));
+        }
+        Ok(runs)
+    }
+
+    /// Gives existing runs other spans that have the same rows.
+    pub(super) fn replace_spans(&mut self, runs: Vec<(RunId, Vec<Span>)>) {
+        for (id, spans) in runs {
+            self.runs.get_mut(&id).expect("only the thread that merges runs removes them").spans = spans;
+        }
+        self.remove_empty_runs();
+    }
+
     /// Removes the runs without spans. If one was the target of a merge, the next run takes its place.
     fn remove_empty_runs(&mut self) {
         let mut has_target = false;
