@@ -113,6 +113,9 @@ pub enum Command {
     /// Runs a script of the Redis interface. Replies with the script's encoded replies.
     #[doc(hidden)]
     Script(Script),
+    /// Replaces all versions with a whole one, which has no removed or expired data. Changes no value, and replies with 0.
+    #[doc(hidden)]
+    Fold,
     /// The command of the test-only next version. Changes nothing, and replies with the number of that version.
     #[doc(hidden)]
     TestNext,
@@ -190,6 +193,7 @@ gramme_base::enums! {
         BitFields(operations) = 23,
         AddToHyperLogLog(elements) = 24,
         MergeHyperLogLog(other) = 25,
+        Fold = 26 => SECOND,
         TestNext = 255 => TEST_NEXT,
     }
     Reply {
@@ -270,6 +274,7 @@ impl Command {
             | Self::GetEx(_)
             | Self::PopMembers { .. }
             | Self::PopScores { .. }
+            | Self::Fold
             | Self::TestNext => 0,
             Self::SetIfEqual { expected, content, .. } => expected.len() + content.body().len(),
             Self::DeleteIfEqual(bytes) | Self::Append(bytes) | Self::SetRange { bytes, .. } => bytes.len(),
@@ -328,7 +333,7 @@ impl Command {
         const SORTED_SET: Attributes = Attributes { kind: Some(Kind::SortedSet), ..ANY };
 
         match self {
-            Self::Delete | Self::Expire { .. } | Self::Script(_) | Self::TestNext => ANY,
+            Self::Delete | Self::Expire { .. } | Self::Script(_) | Self::Fold | Self::TestNext => ANY,
             Self::Set { return_previous: false, expiry, if_exists, content: _ } => {
                 Attributes { overwrites: expiry.is_some() && if_exists.is_none(), ..ANY }
             }

@@ -47,9 +47,11 @@ impl Flow {
             | Command::BitFields(_)
             | Command::AddToHyperLogLog(_)
             | Command::MergeHyperLogLog(_) => Self::In,
-            Command::Expire { .. } | Command::GetEx(_) | Command::Script(_) | Command::TestNext => {
-                Self::Neither
-            }
+            Command::Expire { .. }
+            | Command::GetEx(_)
+            | Command::Script(_)
+            | Command::Fold
+            | Command::TestNext => Self::Neither,
         }
     }
 

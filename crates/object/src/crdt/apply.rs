@@ -158,6 +158,9 @@ impl CrdtWrite {
     /// Returns [`CommandError`] if the command does not apply to the current value, which is then unchanged.
     pub fn run(&mut self, command: &Command) -> Result<Reply, CommandError> {
         self.can_grow |= command.can_grow();
+        if matches!(command, Command::Fold) {
+            self.patches = None;
+        }
         let has_value = self.executor.state.kind().is_some();
         self.executor.run(command).inspect(|_| self.flow = self.flow.and(Flow::of(command, has_value)))
     }

@@ -77,6 +77,8 @@ impl CommandExecutor {
     pub(crate) fn run(&mut self, command: &Command) -> Result<Reply, CommandError> {
         // An earlier delete may have left a deadline that applies to concurrent writes.
         let leftover_deadline = self.state.explicit_deadline().unwrap_or(NEVER);
+        self.is_changed |=
+            matches!(command, Command::Fold) && self.state.may_hide_data(self.origin.timestamp.millis());
         self.state.prepare_command(self.writer());
         self.state.expire(self.origin.timestamp.millis());
         let kind = self.state.kind();
@@ -195,6 +197,7 @@ impl CommandExecutor {
                     true
                 })?
             }
+            Command::Fold => None,
             Command::TestNext => {
                 reply = Some(Reply::Number(gramme_base::ClusterVersion::TEST_NEXT.0.into()));
                 None

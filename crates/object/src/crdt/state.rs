@@ -416,6 +416,11 @@ impl CrdtState {
         self.deadline() <= now.min(limits::MAX_EXPIRY_MS)
     }
 
+    /// Returns `true` if the versions may hold data that a whole version written at `now` would omit.
+    pub(crate) fn may_hide_data(&self, now: u64) -> bool {
+        self.versions.len() > 1 || !self.patches().is_empty() || self.has_expired(now)
+    }
+
     /// Returns the time at which all data has expired, in Unix milliseconds, or 0 if there is no data.
     pub(crate) fn fully_expires_at(&self) -> Option<u64> {
         let strings = self.key_elements.iter().filter(|element| !element.is_deadline());
