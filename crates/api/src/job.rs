@@ -12,7 +12,7 @@ pub enum Job {
     Indexes,
     /// Backups and exports.
     Export,
-    /// Reads of all files after a disk error.
+    /// Reads of all files after a disk error, or to erase deleted values.
     DiskCheck,
 }
 

@@ -194,6 +194,8 @@ gramme_base::stats! {
             seen_set_bytes,
             /// Secondary indexes that this node is building, and for which it does not count toward quorums.
             indexes_building,
+            /// 1 while this node looks for the rows of dropped secondary indexes and deletes them, and otherwise 0.
+            index_cleanups,
             /// Estimated number of rows in the secondary indexes on this node.
             index_rows,
             /// Estimated size of the rows in the secondary indexes on this node.

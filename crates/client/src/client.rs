@@ -588,6 +588,8 @@ fn classify_error(method: u16, body: &Bytes) -> Option<AttemptResult> {
         | ClientMessage::CheckDisk(..)
         | ClientMessage::CheckDiskReply(..)
         | ClientMessage::ReportRepair(..)
+        | ClientMessage::Erase(..)
+        | ClientMessage::EraseReply(..)
         | ClientMessage::Watch(..) => return None,
     };
     match retry_class {

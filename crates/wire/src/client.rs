@@ -9,6 +9,34 @@ use gramme_ring::{Layout, NodeId};
 use crate::message::{message_enum, messages};
 use crate::peer::{KeyRange, PendingRepair};
 
+/// The purpose of an [`Erase`] request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ErasureAction {
+    /// Starts an erasure, which replaces a running one.
+    Start,
+    /// Only requests the state of the last erasure.
+    Show,
+}
+
+/// The stage of a node's erasure of deleted values.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ErasureStage {
+    Idle,
+    CatchingUp,
+    RewritingKeys,
+    RewritingFiles,
+    Done,
+    Failed,
+}
+
+gramme_base::enums! {
+    ErasureAction { Start = 0 => SECOND, Show = 1 => SECOND }
+    ErasureStage {
+        Idle = 0 => SECOND, CatchingUp = 1 => SECOND, RewritingKeys = 2 => SECOND, RewritingFiles = 3 => SECOND,
+        Done = 4 => SECOND, Failed = 5 => SECOND,
+    }
+}
+
 messages! {
     /// A request for the cluster's ring layout and node addresses.
     pub struct GetRing {
@@ -178,6 +206,20 @@ messages! {
         pub repair: PendingRepair,
     }
 
+    /// An operator's request to erase deleted values from the node's files. Only another node may send it.
+    pub struct Erase {
+        pub action: ErasureAction,
+    }
+
+    /// The reply to [`Erase`], which is sent at once and describes the node's last erasure.
+    pub struct EraseReply {
+        pub stage: ErasureStage,
+        /// The progress within the stage.
+        pub percent: u8,
+        /// After a failure, the reasons that deleted values may remain.
+        pub problems: Vec<String>,
+    }
+
     /// The reply to a request that the node does not support because it runs an earlier version. Nothing was
     /// changed.
     pub struct Unsupported {
@@ -213,5 +255,7 @@ message_enum! {
         IndexQuery(IndexQuery) = 16,
         IndexQueryReply(IndexQueryReply) = 17,
         Denied(Denied) = 18,
+        Erase(Erase) = 19,
+        EraseReply(EraseReply) = 20,
     }
 }

@@ -897,6 +897,24 @@ fn second_version_encodings_match_golden() {
 }
 
 #[test]
+fn erasure_encodings_match_golden() {
+    use gramme_wire::client::{Erase, EraseReply, ErasureAction, ErasureStage};
+
+    let mut lines = format!("command Fold {}\n", hex(&Command::Fold.to_bytes()));
+    assert_eq!(Command::Fold.required_version(), ClusterVersion::SECOND);
+    let reply = EraseReply { stage: ErasureStage::Failed, percent: 7, problems: vec!["p".into()] };
+    for message in
+        [ClientMessage::Erase(Erase { action: ErasureAction::Show }), ClientMessage::EraseReply(reply)]
+    {
+        let mut body = Vec::new();
+        message.encode(&mut body);
+        lines += &format!("client {} {} {}\n", message.method(), message.name(), hex(&body));
+        assert_eq!(ClientMessage::decode(message.method(), body.into(), LATEST), Ok(message));
+    }
+    assert!(lines == include_str!("golden/erasure-2.txt"), "the format has changed; it is now\n{lines}");
+}
+
+#[test]
 fn truncated_or_extended_message_is_rejected() {
     for message in peer_messages() {
         let mut body = Vec::new();

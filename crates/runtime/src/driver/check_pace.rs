@@ -1,4 +1,5 @@
-//! Paces the threads that read all of the store's files after a disk error, and counts their reads toward the node's budget.
+//! Paces the threads that read all of the store's files after a disk error or for an erasure, and counts their reads toward the
+//! node's budget.
 //!
 //! A repair waits for these reads, so they follow the operator's limit, but not the lower rate to which a busy node adapts. They
 //! leave the disk time for clients by pausing in proportion to its latency instead.

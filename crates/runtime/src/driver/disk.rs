@@ -7,8 +7,8 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::num::NonZeroU64;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
 use gramme_api::{HashedKey, MAX_SHARDS};
@@ -318,6 +318,11 @@ impl Disk {
 
     pub(crate) fn stats(&self) -> Stats {
         self.store.stats()
+    }
+
+    /// Returns a reference to the store that does not keep it from being closed.
+    pub(super) fn weak_store(&self) -> Weak<Store> {
+        Arc::downgrade(&self.store)
     }
 
     /// Closes the store. No other thread may still use it.

@@ -58,6 +58,8 @@ const MAX_BACKOFF: Duration = Duration::from_secs(6 * 3_600);
 const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 /// How long such a report stays valid.
 const REPORT_LIFETIME: Duration = Duration::from_secs(60);
+/// The timeout of a request that another node answers at once, including the attempts to connect.
+const CALL_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The readability of the store's files, as observed by the monitor thread.
 #[derive(Debug, PartialEq, Eq)]
@@ -472,8 +474,23 @@ fn start_checks(config: Config) -> oneshot::Receiver<anyhow::Result<Instant>> {
     receiver
 }
 
-fn block_on(future: impl Future<Output = anyhow::Result<()>>) -> anyhow::Result<()> {
+pub(super) fn block_on<T>(future: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
     tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(future)
+}
+
+/// Sends a request to another node on a new connection, and blocks until it replies or [`CALL_TIMEOUT`] has passed.
+pub(super) fn call_node(
+    config: &Config,
+    node: NodeId,
+    request: &ClientMessage,
+) -> anyhow::Result<ClientMessage> {
+    let peers = Peers::read(config)?;
+    let call = async { peers.connect(node).await?.call(request).await };
+    block_on(async {
+        tokio::time::timeout(CALL_TIMEOUT, call)
+            .await
+            .with_context(|| format!("node {node} did not reply"))?
+    })
 }
 
 async fn report_to_members(config: &Config, repair: PendingRepair) -> anyhow::Result<()> {

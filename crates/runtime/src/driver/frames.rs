@@ -415,6 +415,13 @@ impl Worker {
             Some(NativeRequest::ReportRepair(repair)) => {
                 self.shared.disk_monitor.on_report(connection, repair);
             }
+            Some(NativeRequest::Erase(action)) => {
+                self.shared.reply(
+                    connection,
+                    id,
+                    &ClientMessage::EraseReply(self.shared.eraser.handle(action)),
+                );
+            }
             Some(NativeRequest::TooLarge(response)) => {
                 self.shared.rejections.record(Rejection::TooLarge, &connection.remote_address());
                 self.respond_native(NativeCall::new(connection, id), response);

@@ -28,6 +28,7 @@ use tokio::time::Instant;
 use super::admission::{Admission, Attempts};
 use super::disk::Commits;
 use super::disk_monitor::DiskMonitor;
+use super::erase::Eraser;
 use super::frames::MessageQueues;
 use super::peers::PeerSnapshot;
 use super::read_queue::ReadPools;
@@ -53,6 +54,7 @@ pub struct Shared {
     pub budget: MemoryBudget,
     pub(super) config: Config,
     pub(super) disk_monitor: DiskMonitor,
+    pub(super) eraser: Eraser,
     /// Whether the node is running in rescue mode, in which it keeps running although it was force-removed
     /// from its cluster.
     pub is_rescue_mode: bool,
@@ -147,6 +149,7 @@ impl Shared {
             budget,
             config: config.clone(),
             disk_monitor: DiskMonitor::new(),
+            eraser: Eraser::new(),
             is_rescue_mode,
             stopping: AtomicBool::new(false),
             stop_progress: StopProgress::default(),

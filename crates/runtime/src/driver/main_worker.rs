@@ -545,6 +545,7 @@ impl UnusedStore {
         self.readers.stop();
         // The search writes to the directory, so it must not outlast the lock.
         self.shared.disk_monitor.join_search();
+        self.shared.eraser.join();
         self.shared.stop_progress.enter(StopStage::Checkpoint);
         self.disk.close();
         self.exit_reason.map_or(Ok(()), Err)

@@ -9,6 +9,7 @@ mod admission;
 mod check_pace;
 mod disk;
 mod disk_monitor;
+mod erase;
 mod frames;
 mod handle;
 mod locks;

@@ -33,7 +33,6 @@ use tokio::time::Instant;
 
 use super::admission::Admission;
 use super::disk::{self, Disk};
-use super::disk_monitor;
 use super::handle::{Handle, RequestQueues, Shared};
 use super::main_worker::{ExitReason, MainWorker, ReopenTimer, UnusedStore, run};
 use super::peers::Peers;
@@ -43,6 +42,7 @@ use super::request_queue;
 use super::ring_file_writer::RingFileWriter;
 use super::stop::STOP_TIMEOUT;
 use super::worker::{ControlEvent, Inbox, Sources, WallClock, Worker, WorkerMessage};
+use super::{disk_monitor, erase};
 use crate::interfaces::threads::WorkerRuntimes;
 use crate::memory::MemoryBudget;
 use crate::node_info::NodeInfo;
@@ -101,6 +101,7 @@ pub fn start(config: &Config, blocked: Option<watch::Receiver<Vec<SocketAddr>>>)
     let (exited_tx, exit) = oneshot::channel();
     let (bound, is_bound) = std::sync::mpsc::channel();
     let quic = config.quic_addr;
+    let store = main_worker.worker.disk.weak_store();
     let (serving, serving_rx) = watch::channel(());
     let thread = std::thread::Builder::new().name("worker-0".to_owned()).spawn(move || {
         run_main_thread(main_worker, resources, quic, blocked, &bound, exited_tx, serving_rx)
@@ -112,6 +113,10 @@ pub fn start(config: &Config, blocked: Option<watch::Receiver<Vec<SocketAddr>>>)
             std::thread::Builder::new()
                 .name("disk-monitor".to_owned())
                 .spawn(move || disk_monitor::run(&shared))?;
+            let for_eraser = handle.clone();
+            std::thread::Builder::new()
+                .name("eraser".to_owned())
+                .spawn(move || erase::run(&for_eraser, &store))?;
             Ok(Driver { handle, endpoint, runtimes, stop, serving, exited: exit, thread })
         }
         Ok(Err(error)) => bail!("{error}"),

@@ -811,6 +811,9 @@ fn native_requests(bucket: &str) -> Vec<ClientMessage> {
             if_absent: false,
         }),
         ClientMessage::CheckDisk(CheckDisk {}),
+        ClientMessage::Erase(gramme_wire::client::Erase {
+            action: gramme_wire::client::ErasureAction::Start,
+        }),
         ClientMessage::ReportRepair(ReportRepair { repair: PendingRepair::Failed }),
     ]
 }

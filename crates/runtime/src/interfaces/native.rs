@@ -27,6 +27,8 @@ pub(crate) enum NativeRequest {
     CheckDisk,
     /// Another node's report that it cannot open its store.
     ReportRepair(PendingRepair),
+    /// Another node's request to start or query an erasure of deleted values.
+    Erase(client::ErasureAction),
     /// A put whose value exceeds the size limit, with the response to send.
     TooLarge(Response),
 }
@@ -48,6 +50,8 @@ pub(crate) fn required_permission(message: &ClientMessage) -> Permission<'_> {
         ClientMessage::GetRing(_) | ClientMessage::GetTime(_) => Permission::Cluster(Role::Read),
         ClientMessage::CheckDisk(_)
         | ClientMessage::ReportRepair(_)
+        | ClientMessage::Erase(_)
+        | ClientMessage::EraseReply(_)
         | ClientMessage::RingReply(_)
         | ClientMessage::GetReply(_)
         | ClientMessage::RangeQueryReply(_)
@@ -85,6 +89,7 @@ pub(crate) fn parse_request(message: ClientMessage, client: u64, max_value: usiz
         ClientMessage::GetTime(_) => NativeRequest::Time,
         ClientMessage::CheckDisk(_) => NativeRequest::CheckDisk,
         ClientMessage::ReportRepair(report) => NativeRequest::ReportRepair(report.repair),
+        ClientMessage::Erase(erase) => NativeRequest::Erase(erase.action),
         ClientMessage::Get(client::Get { key, options }) => {
             let options = GetOptions { timeout_ms: clamp_timeout(options.timeout_ms), ..options };
             NativeRequest::Request(ClientRequest::Get(ClientGet::new(key, options)))
@@ -141,6 +146,7 @@ pub(crate) fn parse_request(message: ClientMessage, client: u64, max_value: usiz
         | ClientMessage::PutReply(_)
         | ClientMessage::TimeReply(_)
         | ClientMessage::CheckDiskReply(_)
+        | ClientMessage::EraseReply(_)
         | ClientMessage::Unsupported(_)
         | ClientMessage::Denied(_) => return None,
     })

@@ -338,6 +338,7 @@ impl ShardContext<'_> {
             indexes.start_cleanup(cx);
         }
         indexes.publish_sizes(cx);
+        cx.stats.index_cleanups = u64::from(!matches!(indexes.cleanup, Cleanup::Idle));
         self.drive_indexes();
     }
 

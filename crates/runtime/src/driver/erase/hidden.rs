@@ -1,0 +1,195 @@
+//! Finds the values that a key's row still holds although no read returns them, and replaces their versions.
+//!
+//! A replica must not drop such a version on its own, because a merge could depend on it. The key is instead written again, through
+//! its coordinator and on all owners, in a way that changes no value and loses to every concurrent write:
+//!
+//! | Hidden value | Write |
+//! |---|---|
+//! | In a lower layer or concurrent version of a CRDT key, or in one that has expired | A fold |
+//! | An expired value of a strict key | A read, for which the proposer writes a tombstone |
+//! | In a key that has no other value | A delete with the earliest possible timestamp |
+//! | A loser of last-write-wins | A touch of the winner, which keeps its timestamp and expiry |
+//!
+//! An expired sibling beside a live one is left to the purge. A touch could become a sibling of the application's next write.
+
+use anyhow::{Context, bail};
+use bytes::Bytes;
+use gramme_api::{ClientGet, ClientPut, ClientRequest, Response, Scope};
+use gramme_object::gramme_vclock::Dot;
+use gramme_object::{Command, Expiry, Key, Object, WriteOp};
+use gramme_quorum::{GetOptions, PutOptions, Quorum};
+use gramme_storage::raw::{Row, RowKey, Store};
+
+use crate::driver::disk::stored_object;
+use crate::driver::handle::Handle;
+use crate::requests::{self, RequestError};
+
+/// The reason that a row can have hidden values.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Cause {
+    Expiry,
+    /// The key has several versions, of which a read returns the latest.
+    LastWriteWins,
+    /// The key is a CRDT, whose versions a read merges.
+    Merge,
+}
+
+impl Cause {
+    /// Returns the versions of `object` that may hold a value that is hidden at `now_ms`.
+    fn versions(self, object: &Object, now_ms: u64) -> Vec<Dot> {
+        let winner = (self == Self::LastWriteWins).then(|| object.resolve_lww(now_ms));
+        // A CRDT without elements counts as having expired at the time 0.
+        let needs_fold = self == Self::Merge
+            && (object.siblings().len() > 1
+                || object.has_patch()
+                || object.fully_expires_at().is_some_and(|end| (1..=now_ms).contains(&end)));
+        let values = object.siblings().iter().filter(|(_, sibling)| !sibling.is_tombstone());
+        let hidden = values.filter(|(dot, sibling)| match self {
+            Self::Merge => needs_fold,
+            Self::Expiry | Self::LastWriteWins => {
+                sibling.has_expired(now_ms)
+                    || winner.as_ref().is_some_and(|winner| winner.sibling(*dot).is_none())
+            }
+        });
+        hidden.map(|(dot, _)| *dot).collect()
+    }
+}
+
+/// The versions of one key that may hold hidden values.
+pub(super) struct HiddenValues {
+    name: RowKey,
+    key: Key,
+    cause: Cause,
+    /// The time by which the values had expired, in Unix milliseconds.
+    now_ms: u64,
+    versions: Vec<Dot>,
+    /// The error of the last attempt to replace them.
+    failure: Option<String>,
+}
+
+impl HiddenValues {
+    pub(super) async fn find(
+        handle: &Handle,
+        name: RowKey,
+        row: Row,
+        now_ms: u64,
+    ) -> anyhow::Result<Option<Self>> {
+        let key = Key::from_bytes(name.key.clone()).context("a stored key is malformed")?;
+        let object = decode(row)?;
+        let cause = if key.is_crdt() && !key.is_strict() {
+            Cause::Merge
+        } else if !key.is_strict() && object.siblings().len() > 1 && is_last_write_wins(handle, &key).await? {
+            Cause::LastWriteWins
+        } else {
+            Cause::Expiry
+        };
+        let versions = cause.versions(&object, now_ms);
+        Ok((!versions.is_empty()).then_some(Self { name, key, cause, now_ms, versions, failure: None }))
+    }
+
+    /// Returns `true` if the row still had one of the versions after the last attempt to replace them.
+    pub(super) const fn is_stored(&self) -> bool {
+        !self.versions.is_empty()
+    }
+
+    pub(super) fn failure(&self) -> Option<&str> {
+        self.failure.as_deref()
+    }
+
+    /// Tries to replace the versions that remain. Fails only if the local row cannot be read.
+    pub(super) async fn replace(&mut self, handle: &Handle, store: &Store) -> anyhow::Result<()> {
+        // The other owners erase the same keys.
+        self.refresh(store)?;
+        if !self.is_stored() {
+            return Ok(());
+        }
+        self.failure = self.rewrite(handle).await.err().map(|error| match error {
+            RequestError::Get(error) => format!("a read has failed: {error}"),
+            RequestError::Put(error) => format!("a write has failed: {error}"),
+            other => format!("a request has failed: {other:?}"),
+        });
+        self.refresh(store)
+    }
+
+    fn refresh(&mut self, store: &Store) -> anyhow::Result<()> {
+        let row = store.get(&self.name).context("cannot read a key")?;
+        let object = row.map(decode).transpose()?.unwrap_or_default();
+        let current = self.cause.versions(&object, self.now_ms);
+        self.versions.retain(|dot| current.contains(dot));
+        Ok(())
+    }
+
+    async fn rewrite(&self, handle: &Handle) -> Result<(), RequestError> {
+        let key = self.key.clone();
+        if key.is_strict() {
+            return requests::read(handle, ClientGet::new(key, GetOptions::default())).await.map(drop);
+        }
+        let read_options =
+            GetOptions { r: Quorum::All, pr: Quorum::All, sloppy: Some(false), ..GetOptions::default() };
+        let options = PutOptions { w: Quorum::All, sloppy: Some(false), ..PutOptions::default() };
+        // Like a restore, the write must also be accepted in a read-only bucket.
+        let mut put = ClientPut { options, read_options, is_restore: true, ..ClientPut::new(key, None) };
+        if self.cause == Cause::Merge {
+            put.change = WriteOp::Commands(vec![Command::Fold]);
+            return requests::write(handle, put).await.map(drop);
+        }
+        let found = requests::read(handle, ClientGet::new(put.key.clone(), put.read_options.clone())).await?;
+        let value = found.object.siblings().find(|sibling| !sibling.is_tombstone());
+        match value.map(|value| value.expires_at_ms) {
+            None => put.options.backdate_to_ms = Some(0),
+            Some(expires_at_ms) if self.cause == Cause::LastWriteWins => {
+                put.change = WriteOp::Touch;
+                put.expiry = expires_at_ms.map_or(Expiry::Never, Expiry::At);
+            }
+            Some(_) => return Ok(()),
+        }
+        put.covered_by = Some(found.context);
+        requests::write(handle, put).await.map(drop)
+    }
+}
+
+fn decode(row: Row) -> anyhow::Result<Object> {
+    stored_object(row).decode().context("a stored object is corrupt, or needs a newer version")
+}
+
+async fn is_last_write_wins(handle: &Handle, key: &Key) -> anyhow::Result<bool> {
+    let scope = Scope {
+        bucket_type: key.bucket_type().to_owned(),
+        bucket: Some(Bytes::copy_from_slice(key.bucket())),
+    };
+    match handle.request(ClientRequest::Properties(scope)).await {
+        Some(Response::Properties(properties)) => Ok(!properties?.allow_mult),
+        _ => bail!("the node is shutting down"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use gramme_object::gramme_vclock::{Actor, Context};
+    use gramme_object::{Content, Sibling, Timestamp};
+
+    use super::*;
+
+    #[test]
+    fn losers_and_expired_values_are_hidden_but_siblings_are_not() {
+        let dot = |actor| Dot::new(Actor(actor), 1);
+        let mut object = Object::new();
+        for (actor, expires_at_ms) in [(1, Some(50)), (2, None), (3, None)] {
+            let sibling = Sibling {
+                timestamp: Timestamp::from_millis(actor),
+                write_id: actor,
+                expires_at_ms,
+                content: Some(Content::from_body(b"v")),
+                origin: None,
+                strict: None,
+            };
+            object.merge(&Object::from_write(&Context::new(), dot(actor), sibling));
+        }
+        assert_eq!(Cause::Expiry.versions(&object, 49), []);
+        assert_eq!(Cause::Expiry.versions(&object, 50), [dot(1)]);
+        assert_eq!(Cause::LastWriteWins.versions(&object, 49), [dot(1), dot(2)]);
+        assert_eq!(Cause::Merge.versions(&object, 49), [dot(1), dot(2), dot(3)]);
+        assert_eq!(Cause::Merge.versions(&object.single_version(dot(2)), 50), []);
+        assert_eq!(Cause::Merge.versions(&object.single_version(dot(1)), 50), [dot(1)]);
+    }
+}
