@@ -3,6 +3,7 @@
 
 pub mod backup;
 pub mod collection;
+pub mod erase;
 pub mod error;
 pub mod explain;
 pub mod health;

@@ -131,6 +131,14 @@ pub(crate) enum Command {
     ///
     /// Needs the role admin.
     AcceptDataLoss(AcceptDataLossArgs),
+    /// Erase deleted, overwritten and expired values from the nodes' files, and wait until that is done
+    ///
+    /// Exits with 0 only if no file of the nodes has such a value from before the command started. Otherwise it names the
+    /// cause. The nodes read all their data in the background, and continue if you interrupt the command. All members must be
+    /// running. Backups are not changed.
+    ///
+    /// Needs the role admin.
+    EraseDeleted(EraseDeletedArgs),
     /// Manage users and their secrets
     ///
     /// Needs the role admin.
@@ -692,6 +700,18 @@ pub(crate) struct AcceptDataLossArgs {
     /// Show what would be lost without changing anything
     #[arg(long)]
     pub(crate) dry_run: bool,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct EraseDeletedArgs {
+    #[command(flatten)]
+    pub(crate) endpoint: Endpoint,
+    /// The name, HTTP address or ID of a member whose files to erase. Can be repeated (default: all members)
+    #[arg(long = "node", value_name = "NODE")]
+    pub(crate) members: Vec<String>,
+    /// Print the result as JSON
+    #[arg(long)]
+    pub(crate) json: bool,
 }
 
 #[cfg(test)]

@@ -61,6 +61,7 @@ pub fn main(version: &'static str, run_node: fn(&NodeArgs) -> anyhow::Result<()>
         Command::Status(args) => commands::status::run(&args),
         Command::Explain(args) => commands::explain::run(&args),
         Command::AcceptDataLoss(args) => commands::accept_data_loss::run(&args),
+        Command::EraseDeleted(args) => commands::erase::run(&args),
         Command::User(args) => commands::user::run(&args),
         Command::Plan(args) => commands::plan::run(&args),
         Command::Transfers(args) => commands::plan::transfers(&args),

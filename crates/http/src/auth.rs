@@ -301,6 +301,8 @@ mod tests {
             (Method::PUT, "/admin/transfers/limit"),
             (Method::DELETE, "/admin/transfers/limit"),
             (Method::POST, "/admin/accept-data-loss"),
+            (Method::GET, "/admin/erase"),
+            (Method::POST, "/admin/erase"),
             (Method::POST, "/admin/plan/commit"),
             (Method::POST, "/console/plan"),
             (Method::GET, "/console/users"),

@@ -9,6 +9,7 @@ mod body;
 mod console;
 mod context;
 mod crowded;
+mod erase;
 mod error;
 mod etag;
 mod expires;
@@ -41,6 +42,7 @@ use axum_core::extract::Request;
 use axum_core::response::Response;
 use gramme_api::{ClientRequest, PlanCommand};
 use gramme_runtime::driver::{ClientId, Handle};
+use gramme_wire::client::ErasureAction;
 use hyper::http::request::Parts;
 use hyper::http::{Method, Version, header};
 
@@ -191,6 +193,11 @@ async fn route_others(
         (Resource::AcceptDataLoss, Method::GET | Method::HEAD) => admin::losses(handle, false).await,
         (Resource::AcceptDataLoss, Method::POST) => admin::losses(handle, true).await,
         (Resource::AcceptDataLoss, _) => Err(HttpError::method("GET, HEAD, POST")),
+        (Resource::Erase, Method::GET | Method::HEAD) => {
+            erase::respond(handle, parts, ErasureAction::Show).await
+        }
+        (Resource::Erase, Method::POST) => erase::respond(handle, parts, ErasureAction::Start).await,
+        (Resource::Erase, _) => Err(HttpError::method("GET, HEAD, POST")),
         (Resource::Plan, Method::GET | Method::HEAD) => ring::plan(handle, PlanCommand::Show).await,
         (Resource::Plan, Method::POST) => ring::stage(handle, parts, body).await,
         (Resource::Plan, Method::DELETE) => ring::plan(handle, PlanCommand::Discard).await,

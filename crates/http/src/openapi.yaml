@@ -496,6 +496,25 @@ paths:
       # The JSON content type is required to prevent cross-site request forgery.
       requestBody: { required: true, content: { application/json: { schema: { type: object, maxProperties: 0 } } } }
       responses: *recovery
+  /admin/erase:
+    parameters:
+      - { name: node, in: query, description: The ID of a member. Can be repeated. The default is all members, schema: { type: string } }
+    get:
+      operationId: getErasure
+      tags: [cluster]
+      summary: Show the last erasure of deleted values on each member
+      responses: &erasure
+        "200":
+          description: The stage of each member's erasure
+          content: { application/json: { schema: { $ref: "#/components/schemas/Erasure" } } }
+        default: { $ref: "#/components/responses/error" }
+    post:
+      operationId: startErasure
+      tags: [cluster]
+      summary: Start to erase deleted, overwritten and expired values from the members' files
+      # The JSON content type is required to prevent cross-site request forgery.
+      requestBody: { required: true, content: { application/json: { schema: { type: object, maxProperties: 0 } } } }
+      responses: *erasure
   /admin/backup/properties:
     get:
       operationId: getBackupProperties
@@ -1088,6 +1107,21 @@ components:
       properties:
         role: { enum: [monitor, read, write, backup, admin] }
         buckets: { type: array, items: { type: string }, description: An empty list allows all buckets }
+    Erasure:
+      type: object
+      required: [nodes]
+      properties:
+        nodes:
+          type: array
+          items:
+            type: object
+            required: [id, name, stage, percent, problems]
+            properties:
+              id: { type: string }
+              name: { type: string }
+              stage: { type: string, enum: [idle, catching-up, rewriting-keys, rewriting-files, done, failed, unreachable] }
+              percent: { type: integer, description: The progress within the stage }
+              problems: { type: array, items: { type: string }, description: The reasons that deleted values may remain }
     RecoveryStatus:
       type: object
       required: [partitions, groups, users_lost]

@@ -73,6 +73,8 @@ pub(crate) enum Resource {
     Explain(ObjectName),
     /// The endpoint that reports or accepts a node's data loss.
     AcceptDataLoss,
+    /// The endpoint that starts the erasure of deleted values, or shows its progress.
+    Erase,
     /// The HTTP endpoint that shows, adds to or discards the cluster layout changes that an operator has
     /// prepared but not committed.
     Plan,
@@ -126,6 +128,7 @@ const PAGES: [(&str, Page); 10] = [
 
 const ADMIN_PATHS: &[(&str, Resource)] = &[
     ("/admin/accept-data-loss", Resource::AcceptDataLoss),
+    ("/admin/erase", Resource::Erase),
     ("/admin/plan", Resource::Plan),
     ("/admin/plan/preview", Resource::Preview),
     ("/admin/plan/apply", Resource::Apply),

@@ -7,6 +7,7 @@ pub(crate) mod bench;
 pub(crate) mod buckets;
 pub(crate) mod certificate;
 pub(crate) mod dev;
+pub(crate) mod erase;
 pub(crate) mod explain;
 pub(crate) mod get;
 pub(crate) mod index;

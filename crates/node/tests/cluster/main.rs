@@ -16,6 +16,7 @@ mod containers;
 mod damage;
 mod disaster_recovery;
 mod disks;
+mod erase;
 mod errors;
 mod faults;
 mod files;

@@ -1,0 +1,115 @@
+//! Tests `gramme erase-deleted` by searching the nodes' files for random values.
+
+use std::fs;
+
+use anyhow::ensure;
+use gramme_admin::erase::{ErasureResponse, ErasureStage};
+use gramme_testkit::disk_faults::files_below;
+use gramme_testkit::redis::RawClient;
+use gramme_testkit::{TestCluster, supervise, wait_for};
+use rand::RngExt;
+use rand::distr::Alphanumeric;
+use rustix::process::Signal;
+
+const NODES: usize = 3;
+const LOSER_PATH: &str = "/types/lww/buckets/contests/keys/contested";
+
+/// Returns a value that compression leaves as it is.
+fn marker() -> String {
+    rand::rng().sample_iter(Alphanumeric).take(32).map(char::from).collect()
+}
+
+fn path(key: &str) -> String {
+    format!("/buckets/people/keys/{key}?w=all")
+}
+
+/// Returns those `markers` that are in a file of the node `at`.
+fn found_in_files<'a>(
+    cluster: &TestCluster,
+    at: usize,
+    markers: &'a [String],
+) -> anyhow::Result<Vec<&'a String>> {
+    let mut files = Vec::new();
+    files_below(&cluster.node_dir(at), &mut files)?;
+    // The reserve holds only zeros, and is large. The node may delete a file before it is read.
+    files.retain(|file| !file.ends_with("RESERVE"));
+    let contents: Vec<String> = files
+        .iter()
+        .filter_map(|file| fs::read(file).ok())
+        .map(|bytes| String::from_utf8_lossy(&bytes).into_owned())
+        .collect();
+    Ok(markers.iter().filter(|marker| contents.iter().any(|text| text.contains(marker.as_str()))).collect())
+}
+
+/// Writes two concurrent versions of a last-write-wins key, each of which one owner has at first.
+fn write_concurrently(cluster: &mut TestCluster, values: [&String; 2]) -> anyhow::Result<()> {
+    cluster.stop(2, Signal::TERM)?;
+    for (at, other) in [(0, 1), (1, 0)] {
+        cluster.stop(other, Signal::TERM)?;
+        if at == 1 {
+            cluster.restart(at)?;
+        }
+        let write = || cluster.http(at).put(LOSER_PATH, &[], values[at].as_bytes());
+        wait_for("the node accepts a write by itself", || write().is_ok_and(|put| put.status == 204))?;
+    }
+    cluster.restart(0)?;
+    cluster.restart(2)?;
+    cluster.wait_until_ready()
+}
+
+#[test]
+fn erasure_leaves_no_deleted_value_in_any_file() -> anyhow::Result<()> {
+    supervise!();
+    let mut cluster = TestCluster::start(NODES)?;
+    let secrets: [String; 6] = std::array::from_fn(|_| marker());
+    let [deleted, overwritten, field, loser, expired, expired_string] = &secrets;
+    let kept = [marker()];
+    let json = [("content-type", "application/json")];
+    let http = cluster.http(0);
+    http.put("/types/lww/buckets/contests/props", &json, br#"{"props": {"r": 1, "w": 1}}"#)?
+        .assert_status(204)?;
+    http.put(&path("deleted"), &[], deleted.as_bytes())?.assert_status(204)?;
+    let first = http.put(&path("overwritten"), &[], overwritten.as_bytes())?.assert_status(204)?;
+    let others: Vec<String> = (0..300).map(|number| format!("field-{number} value-{number}")).collect();
+    RawClient::connect(cluster.redis(0))?
+        .expect(&format!("HSET profile secret {field} {}", others.join(" ")), ":301")?;
+    // The restarts also move these values from the log to tables.
+    write_concurrently(&mut cluster, [loser, &kept[0]])?;
+
+    http.send("DELETE", &path("deleted"), &[], &[])?.assert_status(204)?;
+    http.put(&path("overwritten"), &[("x-gramme-context", first.context()?)], kept[0].as_bytes())?
+        .assert_status(204)?;
+    http.put(&path("expired"), &[("x-gramme-expires", "1")], expired.as_bytes())?.assert_status(204)?;
+    let mut redis = RawClient::connect(cluster.redis(0))?;
+    redis.expect(&format!("HDEL profile secret\nSET session {expired_string} EX 1"), ":1\r\n+OK")?;
+    wait_for("the values expire", || {
+        http.get(&path("expired")).is_ok_and(|read| read.status == 404)
+            && redis.expect("EXISTS session", ":0").is_ok()
+    })?;
+    for at in 0..NODES {
+        wait_for("the node has all values in its files", || {
+            found_in_files(&cluster, at, &secrets).is_ok_and(|found| found.len() == secrets.len())
+        })?;
+    }
+
+    let response: ErasureResponse = serde_json::from_str(&cluster.run(&["erase-deleted", "--json"])?)?;
+    let stages: Vec<_> = response.nodes.iter().map(|node| node.stage).collect();
+    ensure!(stages == [ErasureStage::Done; NODES], "{response:?}");
+    for at in 0..NODES {
+        let found = found_in_files(&cluster, at, &secrets)?;
+        ensure!(found.is_empty(), "node {at} still has {found:?} of {secrets:?}");
+        ensure!(!found_in_files(&cluster, at, &kept)?.is_empty(), "node {at} has lost a value");
+    }
+    http.get(&path("overwritten"))?.assert_body(kept[0].as_bytes())?;
+    http.get(LOSER_PATH)?.assert_body(kept[0].as_bytes())?;
+    redis.expect("HLEN profile\nHGET profile field-7", ":300\r\n$7\r\nvalue-7")?;
+
+    let output = cluster.admin(0, &["erase-deleted", "--node", &cluster.node_id(1)?])?;
+    ensure!(output.lines().count() == 1 && output.ends_with(": erased"), "{output}");
+    cluster.kill(2)?;
+    http.wait_until_peers_down(1)?;
+    let refused = cluster.command().arg("erase-deleted").output()?;
+    let message = String::from_utf8_lossy(&refused.stderr);
+    ensure!(!refused.status.success() && message.contains("is down"), "{message}");
+    Ok(())
+}
