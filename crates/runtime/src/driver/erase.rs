@@ -11,7 +11,6 @@
 
 mod hidden;
 
-use std::collections::BTreeSet;
 use std::io;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
@@ -204,20 +203,20 @@ impl Erasure {
     /// Waits until every member has delivered the writes that it had at the start.
     async fn catch_up(&self) -> anyhow::Result<()> {
         let start = self.status().await?;
-        let has_delivered = |node: &&NodeStatus| {
+        let has_delivered = |node: &NodeStatus| {
             node.has_reported
                 && node.is_quorum_eligible
                 && node.handoff_confirmed_us > start.monotonic_us
+                && !node.has_pending_handoff
                 && !node.needs_anti_entropy
                 && !node.has_unacknowledged_writes
         };
-        let mut delivered = BTreeSet::new();
         let mut obstacle = String::new();
         for _ in 0..MAX_CATCH_UP_POLLS {
             sleep(POLL_INTERVAL).await;
             let status = self.status().await?;
-            delivered.extend(status.nodes.iter().filter(has_delivered).map(|node| node.id));
-            obstacle = match status.nodes.iter().find(|node| !delivered.contains(&node.id)) {
+            let pending = status.nodes.iter().filter(|node| !has_delivered(node));
+            obstacle = match pending.max_by_key(|node| node.state == MemberState::Down) {
                 Some(node) if node.state == MemberState::Down => {
                     bail!("node {} is down, so deletes and hints cannot be delivered; start it", node.id)
                 }
