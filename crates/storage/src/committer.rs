@@ -8,7 +8,8 @@
 //! the batches.
 //!
 //! The committer waits in the same way while the disk is full, which another process may cause. No data is
-//! lost and reads continue. Writes that cannot be accepted are rejected before they reach the committer.
+//! lost and reads continue. Writes that cannot be accepted are rejected before they reach the committer. With
+//! `Options::max_space_wait`, the committer gives up after that time, and rejects all later batches too.
 
 use std::collections::VecDeque;
 use std::fs::File;
@@ -191,10 +192,11 @@ impl Committer {
     /// buffer or the disk is full.
     ///
     /// Throttling keeps writes from getting far ahead of the checkpoint. Does not block if a barrier is
-    /// pending, because the checkpointer is then waiting for the committer.
-    fn wait_for_capacity(&mut self, commands: &Receiver<CommitterCommand>) {
+    /// pending, because the checkpointer is then waiting for the committer. Stops the committer if the disk is still full at
+    /// `give_up_at`.
+    fn wait_for_capacity(&mut self, commands: &Receiver<CommitterCommand>, give_up_at: Option<Instant>) {
         let started_at = Instant::now();
-        while !self.shared.has_failed() && !self.has_pending_barrier() {
+        while !self.shared.has_failed() && self.stopped.is_none() && !self.has_pending_barrier() {
             let lag = self.shared.buffer().checkpoint_lag(self.shared.options.buffer_bytes / 2);
             let mut delay = throttle_delay(lag, self.frames.len())
                 .max(compaction_delay(self.compaction_lag, self.frames.len()))
@@ -208,6 +210,11 @@ impl Committer {
             if delay.is_zero() {
                 return;
             }
+            if give_up_at.is_some_and(|at| Instant::now() >= at)
+                && self.shared.disk_pressure() == DiskPressure::Full
+            {
+                return self.give_up();
+            }
             if self.unsynced_since.is_some_and(|since| since.elapsed() >= MAX_SYNC_DELAY) {
                 self.sync();
             }
@@ -217,6 +224,15 @@ impl Committer {
             if let Ok(command) = command {
                 self.handle_or_defer(command);
             }
+        }
+    }
+
+    /// Rejects the current and all later batches for lack of space.
+    fn give_up(&mut self) {
+        self.stopped = Some(CommitError::DiskFull);
+        // Otherwise, the frames that a failed append has truncated could reappear after a power loss.
+        if self.log.sync().is_err() {
+            self.fail(self.synced + 1, self.written);
         }
     }
 
@@ -317,8 +333,9 @@ impl Committer {
         let version =
             group.batches.iter().map(|(_, batch)| batch.required_version()).max().unwrap_or_default();
         self.encode(&group);
+        let give_up_at = self.shared.options.max_space_wait.map(|wait| Instant::now() + wait);
         loop {
-            self.wait_for_capacity(commands);
+            self.wait_for_capacity(commands, give_up_at);
             if self.shared.has_failed() {
                 self.stopped = Some(CommitError::Fatal);
             }

@@ -13,6 +13,7 @@ use std::io::ErrorKind;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use gramme_engine::EngineKind;
@@ -30,6 +31,8 @@ pub const MAX_KEY_BYTES: usize = 16 << 10;
 /// The maximum total length of the keys and values in one write.
 pub const MAX_BATCH_BYTES: usize = 64 << 20;
 
+/// The time for which a write waits if the disk fills under it. A checkpoint may free enough space meanwhile.
+const MAX_SPACE_WAIT: Duration = Duration::from_secs(5);
 const PARTITION: PartitionId = PartitionId { prefix: 0, depth: 0 };
 
 /// The engine to which checkpoints move the data.
@@ -82,7 +85,11 @@ impl Config {
     /// Returns [`Error`] if the directory is in use, has other contents, is damaged or cannot be read.
     pub fn open(self, path: impl AsRef<Path>) -> Result<Db, Error> {
         let path = path.as_ref();
-        let options = Options { initial_depth: Some(0), ..Options::new(self.engine.map(Engine::kind), 0) };
+        let options = Options {
+            initial_depth: Some(0),
+            max_space_wait: Some(MAX_SPACE_WAIT),
+            ..Options::new(self.engine.map(Engine::kind), 0)
+        };
         if !Store::exists(path) {
             prepare_directory(path)?;
             Store::create(path, rand::random(), &options).map_err(|error| Error::from_open(error, path))?;
@@ -229,7 +236,10 @@ impl Db {
         self.write(Batch::default().delete(key))
     }
 
-    /// Applies all changes of `batch`, or none. That also holds after a crash. If the disk fills during the write, it waits for space.
+    /// Applies all changes of `batch`, or none. That also holds after a crash.
+    ///
+    /// If the disk fills during the write, it waits for five seconds, and then returns [`Error::DiskFull`]. So do all later writes,
+    /// until the database is reopened. Reads continue.
     ///
     /// # Errors
     ///

@@ -59,6 +59,9 @@ pub struct Options {
     /// Below this amount, the caller should accept no additional data, below three quarters of it only
     /// deletes, and below half of it no writes at all ([`Store::disk_pressure`](crate::raw::Store::disk_pressure)).
     pub min_free_bytes: u64,
+    /// The time after which a commit that waits for disk space fails with [`CommitError::DiskFull`](crate::raw::CommitError::DiskFull),
+    /// or `None` to wait for as long as it takes.
+    pub max_space_wait: Option<Duration>,
     /// The highest cluster version that the caller can read. A store to which a batch with a higher version was ever
     /// written does not open.
     pub supported_version: ClusterVersion,
@@ -82,6 +85,7 @@ impl Options {
             has_checkpoint_jitter: false,
             segment_bytes: 32 << 20,
             min_free_bytes: 64 << 20,
+            max_space_wait: None,
             supported_version: ClusterVersion::LATEST,
         }
     }

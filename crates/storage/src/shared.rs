@@ -12,7 +12,7 @@ use crate::buffer::{Buffer, Memtable};
 use crate::corruption_marker::CorruptionMarker;
 use crate::directory::Directory;
 use crate::error::CommitError;
-use crate::events::{CommitEvent, Hooks};
+use crate::events::{CommitEvent, DiskPressure, Hooks};
 use crate::options::{CheckpointLimits, Options};
 use crate::space::{Sizes, SpacePolicy};
 use crate::stats::{Counters, add};
@@ -193,6 +193,13 @@ impl Shared {
             is_compaction_paused,
             is_reclaiming,
         }
+    }
+
+    pub(crate) fn disk_pressure(&self) -> DiskPressure {
+        if self.is_log_full.load(Ordering::Acquire) {
+            return DiskPressure::Full;
+        }
+        self.policy.pressure(&self.sizes())
     }
 
     /// Records the engine's use of disk space.

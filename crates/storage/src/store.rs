@@ -567,10 +567,7 @@ impl Store {
     /// Returns the current disk pressure, allowing for the disk space that a checkpoint of the buffer needs.
     #[must_use]
     pub fn disk_pressure(&self) -> DiskPressure {
-        if self.shared.is_log_full.load(Ordering::Acquire) {
-            return DiskPressure::Full;
-        }
-        self.shared.policy.pressure(&self.shared.sizes())
+        self.shared.disk_pressure()
     }
 
     /// Returns the factor by which the caller should reduce the dead objects that it keeps, so that they do not cause disk

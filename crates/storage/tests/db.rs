@@ -1,11 +1,17 @@
 //! Tests of `Db`, which use only the stable API.
 
 use std::collections::BTreeMap;
+use std::env;
+use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
+use std::process::{Command, Stdio};
 
 use gramme_storage::{Batch, Config, Db, Engine, Error, MAX_BATCH_BYTES, MAX_KEY_BYTES, Scan};
 use rand::rngs::ChaCha8Rng;
 use rand::{RngExt, SeedableRng};
+
+/// The variable that makes a test run as the child process of itself, and names the child's directory.
+const CHILD_DIRECTORY: &str = "GRAMME_TEST_DB_DIRECTORY";
 
 type Rows = Vec<(Vec<u8>, Vec<u8>)>;
 
@@ -155,4 +161,145 @@ fn damage_is_reported_until_its_loss_is_accepted() {
     drop(Config::default().accept_data_loss().open(path).expect("the rest"));
     let remaining = rows(Db::open(path).expect("the loss is accepted").scan("")).len();
     assert!((4_000..5_000).contains(&remaining), "{remaining}");
+}
+
+#[test]
+fn damage_with_sled_is_reported_until_its_loss_is_accepted() {
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let path = directory.path();
+    let db = Config::default().engine(Engine::Sled).open(path).expect("a database");
+    let mut rng = ChaCha8Rng::seed_from_u64(1);
+    let written: BTreeMap<Vec<u8>, Vec<u8>> =
+        (0..500_u32).map(|key| (key.to_be_bytes().to_vec(), rng.random::<[u8; 32]>().to_vec())).collect();
+    db.write(written.iter().fold(Batch::default(), |batch, (key, value)| batch.put(key, value)))
+        .expect("a write");
+    db.checkpoint();
+    drop(db);
+    // sled may have several copies of the row.
+    let (damaged_key, value) = written.iter().nth(250).expect("a row");
+    let file = path.join("engine/db");
+    let mut bytes = std::fs::read(&file).expect("sled's file");
+    let offsets: Vec<usize> = memchr::memmem::find_iter(&bytes, value).collect();
+    assert!(!offsets.is_empty());
+    for offset in offsets {
+        bytes[offset] ^= 1;
+    }
+    std::fs::write(&file, bytes).expect("sled's file");
+
+    for _ in 0..2 {
+        let opened = Db::open(path);
+        assert!(matches!(opened, Err(Error::DataLost(_))), "{:?}", opened.err());
+    }
+    drop(Config::default().accept_data_loss().open(path).expect("the rest"));
+    let db = Db::open(path).expect("the loss is accepted");
+    assert!(
+        rows(db.scan("")).iter().all(|(key, value)| key != damaged_key && written.get(key) == Some(value))
+    );
+    db.put(damaged_key, "new").expect("a write");
+}
+
+/// Returns the program and the arguments that run only the current test.
+fn current_test() -> Vec<String> {
+    let program = env::current_exe().expect("this test").display().to_string();
+    let name = std::thread::current().name().expect("the name of this test").to_owned();
+    vec![program, "--exact".to_owned(), name, "--nocapture".to_owned()]
+}
+
+/// Returns the number of the last batch that [`write_until_killed`] has stored.
+fn last_batch(db: &Db) -> u64 {
+    db.get("last").expect("a read").map_or(0, |bytes| u64::from_be_bytes(bytes.try_into().expect("a number")))
+}
+
+/// Writes batches that each add a key and delete an older one, and prints their numbers. Checkpoints run meanwhile.
+fn write_until_killed(db: &Db) {
+    std::thread::scope(|scope| {
+        scope.spawn(|| {
+            loop {
+                db.checkpoint();
+            }
+        });
+        for number in last_batch(db) + 1..=u64::MAX {
+            let batch = Batch::default()
+                .put("last", number.to_be_bytes())
+                .put(numbered_key(number), numbered_value(number));
+            let written = db.write(batch.delete(numbered_key(number.saturating_sub(10))));
+            if written.is_err() || writeln!(std::io::stdout(), "ack {number}").is_err() {
+                // A panic would wait for the other thread.
+                std::process::exit(1);
+            }
+        }
+    });
+}
+
+fn numbered_key(number: u64) -> Vec<u8> {
+    format!("row-{number:020}").into_bytes()
+}
+
+/// Returns a value that is large enough to be stored in chunks.
+fn numbered_value(number: u64) -> Vec<u8> {
+    number.to_be_bytes().repeat(1_000)
+}
+
+#[test]
+fn killed_process_loses_no_acknowledged_batch_and_leaves_no_partial_one() {
+    if let Some(path) = env::var_os(CHILD_DIRECTORY) {
+        return write_until_killed(&Db::open(path).expect("a database"));
+    }
+    for_each_engine(|config, path| {
+        drop(config.open(path).expect("a database"));
+        for acks in [1, 7, 30, 13] {
+            let test = current_test();
+            let mut command = Command::new(&test[0]);
+            command.args(&test[1..]).env(CHILD_DIRECTORY, path).stdout(Stdio::piped());
+            let mut child = command.spawn().expect("the writer");
+            let lines = BufReader::new(child.stdout.take().expect("a pipe")).lines().map_while(Result::ok);
+            let mut numbers = lines.filter_map(|line| line.split_once("ack ")?.1.parse::<u64>().ok());
+            let awaited = numbers.nth(acks - 1);
+            child.kill().expect("a signal");
+            child.wait().expect("an exit");
+            let acknowledged = numbers.fold(awaited.expect("the writer is alive"), u64::max);
+
+            let db = config.open(path).expect("the database has lost nothing");
+            let last = last_batch(&db);
+            assert!(last >= acknowledged, "{last} < {acknowledged}");
+            let expected = (last.saturating_sub(10) + 1..=last)
+                .map(|number| (numbered_key(number), numbered_value(number)));
+            assert!(rows(db.scan("row-")) == Rows::from_iter(expected), "batch {last} is incomplete");
+        }
+    });
+}
+
+/// The test runs itself in a mount namespace, where its directory is a file system of 32 MiB.
+#[cfg(target_os = "linux")]
+#[test]
+fn write_that_fills_disk_fails_and_changes_nothing() {
+    let Some(disk) = env::var_os(CHILD_DIRECTORY) else {
+        const SCRIPT: &str = r#"mount -t tmpfs -o size=32m,mode=700 none "$0" && exec "$@""#;
+        let directory = tempfile::tempdir().expect("a temporary directory");
+        let mut command = Command::new("unshare");
+        command
+            .args(["--map-root-user", "--mount", "sh", "-c", SCRIPT])
+            .arg(directory.path())
+            .args(current_test());
+        assert!(command.env(CHILD_DIRECTORY, directory.path()).status().expect("unshare").success());
+        return;
+    };
+    for engine in [Engine::Lsm, Engine::Sled] {
+        let path = Path::new(&disk).join("db");
+        let db = Config::default().engine(engine).open(&path).expect("a database");
+        db.put("kept", "old").expect("a write");
+        let kept = [(b"kept".to_vec(), b"old".to_vec())];
+        // There is no sign of a full disk before this write.
+        let too_large = Batch::default().put("kept", "new").put("large", vec![7; 40 << 20]);
+        assert!(matches!(db.write(too_large), Err(Error::DiskFull)));
+        assert!(matches!(db.put("later", "v"), Err(Error::DiskFull)));
+        assert_eq!(rows(db.scan("")), kept);
+        drop(db);
+
+        let db = Db::open(&path).expect("the database has lost nothing");
+        assert_eq!(rows(db.scan("")), kept);
+        db.put("later", "v").expect("a write");
+        drop(db);
+        std::fs::remove_dir_all(path).expect("space for the next engine");
+    }
 }
