@@ -807,8 +807,8 @@ fn throttled_background_work(status: &StatusResponse) -> Option<HealthCheck> {
     let max = status.background.max_bytes_per_second >> 20;
     let text = || {
         format!(
-            "background work is throttled to {now} of {max} MiB/s because disk reads and writes on \
-             this node are slow."
+            "background work is throttled to {now} of {max} MiB/s to protect clients, because this node's \
+             disk or CPU is busy."
         )
     };
     (now < max / 2).then(|| HealthCheck::new(CheckCode::BackgroundThrottled, text()))

@@ -97,7 +97,9 @@ pub struct AdaptiveThrottle {
     max_rate: u64,
     rate: u64,
     latencies: Histogram<u32>,
-    p99: u64,
+    /// The quantile of the latencies that must meet the target.
+    quantile: f64,
+    tail_us: u64,
     baseline: Baseline,
 }
 
@@ -119,9 +121,22 @@ impl AdaptiveThrottle {
             max_rate: config.max_rate,
             rate: config.max_rate,
             latencies,
-            p99: 0,
+            quantile: 0.99,
+            tail_us: 0,
             baseline: Baseline::default(),
         }
+    }
+
+    /// Makes the throttle keep `quantile` of the latencies within `target_us`, instead of the 99th percentile within the
+    /// configured target.
+    #[must_use]
+    pub fn with_target(self, quantile: f64, target_us: u64) -> Self {
+        Self { quantile, config: ThrottleConfig { target_p99: target_us, ..self.config }, ..self }
+    }
+
+    /// Lowers the rate to `rate` if it is higher. It can grow again from there.
+    pub fn lower_to(&mut self, rate: u64) {
+        self.rate = self.rate.min(rate.max(1));
     }
 
     /// Replaces the configured maximum rate, or restores it if `max_rate` is `None`.
@@ -155,18 +170,19 @@ impl AdaptiveThrottle {
     /// detect a stalled disk, on which no operation completes.
     pub fn update_rate(&mut self, oldest_pending_us: u64) -> u64 {
         let is_idle = self.latencies.len() < IDLE_THRESHOLD_OPS;
-        let p99 = if self.latencies.is_empty() { 0 } else { self.latencies.value_at_quantile(0.99) };
-        self.p99 = p99.max(oldest_pending_us);
+        let tail_us =
+            if self.latencies.is_empty() { 0 } else { self.latencies.value_at_quantile(self.quantile) };
+        self.tail_us = tail_us.max(oldest_pending_us);
         self.latencies.reset();
         let min_rate = self.config.min_rate.min(self.max_rate);
         let max_rate = self.max_rate;
         let target = self.update_target();
         // A disk that sustains only a small part of the maximum needs small steps.
         let step = (self.rate / 4).max(min_rate).min(max_rate.div_ceil(INCREASE_STEPS));
-        self.rate = match self.p99 {
-            p99 if p99 > target => self.rate / 2,
+        self.rate = match self.tail_us {
+            tail_us if tail_us > target => self.rate / 2,
             // Close to the target, a full step might overshoot.
-            p99 if p99 > target / 4 * 3 => self.rate.saturating_add(self.rate / 16),
+            tail_us if tail_us > target / 4 * 3 => self.rate.saturating_add(self.rate / 16),
             _ if is_idle => self.rate.saturating_mul(2),
             _ => self.rate.saturating_add(step),
         }
@@ -180,8 +196,8 @@ impl AdaptiveThrottle {
         let max_target = target_p99.saturating_mul(MAX_TARGET_FACTOR);
         if self.rate > min_rate.saturating_mul(8) {
             self.baseline.samples.clear();
-        } else if self.rate <= min_rate.saturating_mul(2) && self.p99 <= max_target {
-            self.baseline.record(self.p99);
+        } else if self.rate <= min_rate.saturating_mul(2) && self.tail_us <= max_target {
+            self.baseline.record(self.tail_us);
         }
         self.baseline.end_period().unwrap_or(0).saturating_mul(2).clamp(target_p99, max_target)
     }
@@ -192,11 +208,11 @@ impl AdaptiveThrottle {
         self.rate
     }
 
-    /// Returns the last period's 99th percentile foreground latency or, if greater, the age of the oldest
+    /// Returns the last period's foreground latency at the quantile or, if greater, the age of the oldest
     /// pending operation, in microseconds.
     #[must_use]
-    pub const fn p99(&self) -> u64 {
-        self.p99
+    pub const fn tail_us(&self) -> u64 {
+        self.tail_us
     }
 
     /// Returns the highest rate limit in bytes per second.
@@ -261,7 +277,7 @@ mod tests {
             throttle.record_latency(50_000);
         }
         assert_eq!(throttle.update_rate(0), 400);
-        assert!(throttle.p99().abs_diff(50_000) < 5_000, "{}", throttle.p99());
+        assert!(throttle.tail_us().abs_diff(50_000) < 5_000, "{}", throttle.tail_us());
     }
 
     #[test]
@@ -274,12 +290,12 @@ mod tests {
             }
             throttle.update_rate(0);
         }
-        assert_eq!((throttle.rate(), throttle.p99() > CONFIG.target_p99), (CONFIG.min_rate, true));
+        assert_eq!((throttle.rate(), throttle.tail_us() > CONFIG.target_p99), (CONFIG.min_rate, true));
         for _ in 0..200 {
             throttle.record_latency(CONFIG.target_p99 - 10);
         }
         assert!(throttle.update_rate(0) > CONFIG.min_rate, "a latency at the target is not rounded up");
-        assert!(throttle.p99() <= CONFIG.target_p99);
+        assert!(throttle.tail_us() <= CONFIG.target_p99);
     }
 
     #[test]

@@ -14,12 +14,21 @@ pub enum Job {
     Export,
     /// Reads of all files after a disk error, or to erase deleted values.
     DiskCheck,
+    /// The rows that the background work of peers sends or requests, while this node has clients.
+    Serving,
 }
 
 impl Job {
     /// All jobs, in the order of their discriminants.
-    pub const ALL: [Self; 6] =
-        [Self::Handoff, Self::AntiEntropy, Self::Scrub, Self::Indexes, Self::Export, Self::DiskCheck];
+    pub const ALL: [Self; 7] = [
+        Self::Handoff,
+        Self::AntiEntropy,
+        Self::Scrub,
+        Self::Indexes,
+        Self::Export,
+        Self::DiskCheck,
+        Self::Serving,
+    ];
 
     /// Returns the job's name in the status and in metrics.
     #[must_use]
@@ -31,6 +40,7 @@ impl Job {
             Self::Indexes => "indexes",
             Self::Export => "export",
             Self::DiskCheck => "disk-check",
+            Self::Serving => "serving",
         }
     }
 }

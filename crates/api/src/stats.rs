@@ -172,10 +172,12 @@ gramme_base::stats! {
             object_cache_misses,
             /// Times that this node detected that it had lost data, for example after a disk replacement or a rollback.
             data_loss_events,
+            /// Background requests that had left the link and got no reply, although the peer answered later ones.
+            background_requests_lost,
             /// Time during which the rate limit for background work was below half of its maximum.
             background_throttled_seconds,
             /// Cost of the background work that has counted toward the rate limit, by job.
-            background_bytes { background_job: ["handoff", "anti-entropy", "scrub", "indexes", "export", "disk-check"] },
+            background_bytes { background_job: ["handoff", "anti-entropy", "scrub", "indexes", "export", "disk-check", "serving"] },
             /// Gossip messages that this node sent.
             gossip_sent_messages,
             /// Bytes of gossip messages that this node sent.
@@ -194,8 +196,6 @@ gramme_base::stats! {
             seen_set_bytes,
             /// Secondary indexes that this node is building, and for which it does not count toward quorums.
             indexes_building,
-            /// 1 while this node looks for the rows of dropped secondary indexes and deletes them, and otherwise 0.
-            index_cleanups,
             /// Estimated number of rows in the secondary indexes on this node.
             index_rows,
             /// Estimated size of the rows in the secondary indexes on this node.
@@ -230,10 +230,12 @@ gramme_base::stats! {
             cluster_version,
             /// Highest cluster version that this node supports.
             supported_cluster_version,
+            /// 90th percentile of the time that events waited for a worker in the last second, or 0 without clients or background work.
+            worker_wait_p90_us,
             /// Current rate limit for all background work.
             background_rate_limit_bytes_per_second,
             /// Share of that limit that each job has, or 0 if the job is idle.
-            background_share_bytes_per_second { background_job: ["handoff", "anti-entropy", "scrub", "indexes", "export", "disk-check"] },
+            background_share_bytes_per_second { background_job: ["handoff", "anti-entropy", "scrub", "indexes", "export", "disk-check", "serving"] },
             /// 99th percentile of foreground disk latency in the last second, or 0 if there was no I/O.
             disk_latency_p99_us,
             /// Size of the write batches that are waiting for the commit log.

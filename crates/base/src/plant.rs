@@ -85,6 +85,8 @@ bugs! {
     ShortenAtQuorum,
     /// delete a hint as soon as it is sent
     DeleteHintEarly,
+    /// backlog: send a version again while it is in transit
+    SendInTransit,
     /// keep a fallback's actor after its hint was delivered
     KeepFallbackActor,
     /// count an owner and its fallback as two replicas

@@ -179,11 +179,6 @@ impl ClockMonitor {
         Some(self.peers.get(&node)?.extrapolate(now.monotonic).earliest_us / 1_000)
     }
 
-    /// Returns the shortest recent round trip of heartbeats to `node`, in microseconds, or 0 if there was none.
-    pub fn round_trip_us(&self, node: NodeId) -> u64 {
-        self.peers.get(&node).map_or(0, |sample| sample.latest_us - sample.earliest_us)
-    }
-
     /// Returns `true` if a peer has reported its clock since this node started, or if there are no peers.
     pub fn has_samples(&self) -> bool {
         self.is_alone || !self.peers.is_empty() || planted!(TrustClock)

@@ -240,6 +240,11 @@ impl<'a> Link<'a> {
         }
         self.peers.heartbeat(self.node).map_or(DiskPressure::Normal, |heartbeat| heartbeat.disk_pressure)
     }
+
+    /// Returns `true` if the node has last reported that it rejects some writes for lack of disk space.
+    pub fn is_low_on_space(&self) -> bool {
+        self.disk_pressure() != DiskPressure::Normal
+    }
 }
 
 #[cfg(test)]

@@ -10,7 +10,7 @@ use gramme_gossip::MemberState;
 use gramme_quorum::ActorEpoch;
 use gramme_ring::{NodeId, PartitionId};
 use gramme_step::{Instant, StepContext};
-use gramme_wire::peer::{ClockEcho, Degradation, DiskPressure, HandoffWatermark, Heartbeat};
+use gramme_wire::peer::{ClockEcho, Degradation, HandoffWatermark, Heartbeat};
 
 use crate::clock::max_drift_us;
 
@@ -105,16 +105,6 @@ impl Peers {
     /// Returns `true` if a member, which may be this node, is much slower than its peers.
     pub fn is_degraded(&self, node: NodeId) -> bool {
         self.degraded.contains_key(&node)
-    }
-
-    /// Returns `true` if a peer is alive and not degraded.
-    pub fn is_responsive(&self, node: NodeId) -> bool {
-        self.state(node) == MemberState::Alive && !self.is_degraded(node)
-    }
-
-    /// Returns `true` if a peer has last reported that it rejects some writes for lack of disk space.
-    pub fn is_low_on_space(&self, node: NodeId) -> bool {
-        self.heartbeat(node).is_some_and(|heartbeat| heartbeat.disk_pressure != DiskPressure::Normal)
     }
 
     /// Returns the number of degraded members.

@@ -456,6 +456,7 @@ fn send_request(local: &mut ShardContext<'_>, owner: NodeId, id: RequestId, requ
                 last_key: None,
                 keys: Vec::new(),
                 disk_pressure: DiskPressure::Normal,
+                is_merged: false,
             })
         }
     };

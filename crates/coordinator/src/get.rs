@@ -20,7 +20,7 @@ use gramme_quorum::{
 };
 use gramme_ring::{NodeId, PartitionId};
 use gramme_shard::{ShardContext, request_header, to_replica_error};
-use gramme_step::{ClientRequestId, Instant, RequestId, StepContext, Timer};
+use gramme_step::{Carrier, ClientRequestId, Copies, Instant, RequestId, StepContext, Timer};
 use gramme_vclock::{Context, Dot};
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{self, KeyRange, PutOrder, Read, ReadReply, ReadReplyDecoder, Repair, ReplicaStatus};
@@ -1007,12 +1007,20 @@ impl Coordinator {
             return;
         }
         for repair in get.fsm.read_repairs() {
+            // Anti-entropy knows which values such a replica has space for.
+            if repair.object.has_value() && cluster.link(repair.node).is_low_on_space() {
+                continue;
+            }
             let has_received = |dot| get.fsm.has_received(repair.node, dot);
-            let missing = repair.object.siblings().iter().filter(|(dot, _)| !has_received(*dot));
-            // The writes to a large collection are large too, and every concurrent get would repeat those in flight.
+            let missing = || repair.object.versions().dots().filter(|dot| !has_received(*dot));
+            let hash = get.hashed_key.hash;
+            // The writes of other coordinators to a large collection are large too, and may also be in transit.
             let recent_ms = cluster.clock.now_ms(cx.now).saturating_sub(WRITE_IN_FLIGHT_MS);
-            let oldest_ms = missing.map(|(_, sibling)| sibling.timestamp.millis()).min();
-            if repair.object.has_patch() && oldest_ms.is_some_and(|oldest_ms| oldest_ms > recent_ms) {
+            let oldest_ms =
+                missing().filter_map(|dot| Some(repair.object.sibling(dot)?.timestamp.millis())).min();
+            if repair.object.has_patch() && oldest_ms.is_some_and(|oldest_ms| oldest_ms > recent_ms)
+                || cx.transit.has_any(repair.node, hash, missing(), Copies::All, cx.now.monotonic)
+            {
                 continue;
             }
             let stored = OutgoingObject::without_layers(&repair.object, 0, has_received)
@@ -1029,6 +1037,12 @@ impl Coordinator {
             let key = get.hashed_key.key.clone();
             let message =
                 PeerMessage::Repair(Repair { header, key, position: repair.position, object: stored });
+            cx.record_in_transit(
+                repair.node,
+                request,
+                Carrier::Notification,
+                missing().map(|dot| (hash, dot)),
+            );
             cx.send(repair.node, request, READ_REPAIR_TTL_US, message);
         }
     }

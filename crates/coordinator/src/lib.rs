@@ -116,7 +116,7 @@ pub struct Coordinator {
     /// versions, by request ID.
     queries: BTreeMap<RequestId, PendingQuery>,
     puts: RequestTable<PendingPut>,
-    /// Whether any put may be waiting for another one to send layers to a replica.
+    /// Whether any put may be waiting for layers that are in transit to a replica.
     has_writes_awaiting_layers: bool,
     put_queues: PutQueues,
     script_locks: ScriptLocks,
@@ -170,12 +170,8 @@ impl Coordinator {
     /// Asserts the invariants that hold between steps.
     ///
     /// # Panics
-    /// Panics if a put waits for layers that nothing sends, or if a shard without requests has state or a deadline
-    /// timer left over from one.
+    /// Panics if a shard without requests has state or a deadline timer left over from one.
     pub fn assert_invariants(&self, cx: &StepContext) {
-        if self.has_writes_awaiting_layers {
-            self.assert_layers_in_flight();
-        }
         if self.in_flight() > 0 || !self.watches.is_empty() {
             return;
         }

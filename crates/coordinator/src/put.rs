@@ -42,8 +42,8 @@ use gramme_quorum::{
 use gramme_ring::{NodeId, PartitionId};
 use gramme_shard::{Ineligible, ShardContext, request_header, to_replica_error};
 use gramme_step::{
-    ClientRequestId, DurabilityLevel, Instant, LoadFailed, MissedWrite, ReplyTo, RequestId, ShardEvent,
-    SpaceUse, StepContext, Timer, WriteOptions, WriteWaiter, done_status,
+    Carrier, ClientRequestId, DurabilityLevel, FailedRequest, Instant, LoadFailed, MissedWrite, ReplyTo,
+    RequestId, ShardEvent, SpaceUse, StepContext, Timer, WriteOptions, WriteWaiter, done_status,
 };
 use gramme_vclock::{Context, Dot};
 use gramme_wire::PeerMessage;
@@ -249,6 +249,8 @@ struct PreparedWrite {
     resends: Vec<Resend>,
     /// The key's state on this node after the put was applied.
     state: Arc<Object>,
+    /// The effect of the write on an owner's disk, if a participant was low on space when the write was prepared.
+    space_use: Option<SpaceUse>,
     /// Whether the local write has reached the requested durability.
     is_stored: bool,
     replies: Replies,
@@ -786,7 +788,6 @@ impl Coordinator {
         {
             return;
         }
-        self.resend_waiting_writes(local, id, |replica| replica == from);
         // A reply to a finished put can be ignored: the next heartbeat carries the same information.
         let Some(put) = self.puts.get_mut(id) else { return };
         let partition = put.hashed_key.partition;
@@ -863,7 +864,6 @@ impl Coordinator {
         node: NodeId,
         failure: ReplicaError,
     ) {
-        self.resend_waiting_writes(local, id, |replica| replica == node);
         if let Some(put) = self.puts.get_mut(id)
             && let Some(write) = put.write()
         {
@@ -935,7 +935,6 @@ impl Coordinator {
             };
             self.complete(local.cx, put_id, outcome);
         }
-        self.resend_waiting_writes(local, id, |_| true);
         let Some(put) = self.puts.get_mut(id) else { return debug_panic!("the put has ended") };
         let action = put.fsm.on_deadline();
         self.on_put_action(local, id, action);
@@ -1068,7 +1067,6 @@ impl Coordinator {
         let Stage::Replicating(write, _) = &mut put.state.stage else {
             return debug_panic!("the put has not been written");
         };
-        // The put that this one was waiting for has finished or restarted too.
         write.resends.clear();
         // If the quorum was reached, only the local write was pending. Do not wait for it either if this node
         // is no longer a participant.
@@ -1201,12 +1199,15 @@ fn store_and_replicate(
     let id = put.id();
     let dot = result.dot;
     let bytes = sent.size();
+    let has_low_disk = put.fsm.participants().any(|node| cluster.link(node).is_low_on_space());
+    let old = has_low_disk.then(|| store.cached(&put.hashed_key)).flatten();
     let write = PreparedWrite {
         dot,
         writer_context: result.context,
         object: sent,
         resends: Vec::new(),
         state: Arc::clone(&state),
+        space_use: old.map(|old| SpaceUse::of(&old.object, &state)),
         replies,
         is_stored: false,
         written_at: cx.now.monotonic,
@@ -1228,6 +1229,13 @@ fn store_and_replicate(
 
 fn send_write(cx: &mut StepContext, cluster: &ClusterState, put: &Entry<PendingPut>, to: NodeId) {
     let Some(prepared) = put.write() else { return debug_panic!("the put has not been written") };
+    if prepared.space_use.is_some_and(|space_use| !space_use.is_accepted(cluster.link(to).disk_pressure())) {
+        return cx.failed_requests.push_back(FailedRequest {
+            to,
+            id: put.id(),
+            error: ReplicaError::DiskFull,
+        });
+    }
     let durability = match put.params.durability.for_node(to == cx.local_id()) {
         DurabilityLevel::Synced => Durability::Synced,
         DurabilityLevel::Written => Durability::Buffered,
@@ -1237,6 +1245,11 @@ fn send_write(cx: &mut StepContext, cluster: &ClusterState, put: &Entry<PendingP
     let position = put.fsm.position_of(to).unwrap_or_default();
     let key = put.hashed_key.key.clone();
     let object = prepared.object_for(to);
+    // A smaller write overtakes nothing, and has arrived before any background message that follows it.
+    if object.len() > cx.limits.small_layer_bytes() {
+        let versions = prepared.dots_for(to).map(|dot| (put.hashed_key.hash, dot));
+        cx.record_in_transit(to, put.id(), Carrier::Write, versions);
+    }
     let write = Write { header, key, position, durability, dot: prepared.dot, object };
     cx.send(to, put.id(), ttl, PeerMessage::Write(write));
 }

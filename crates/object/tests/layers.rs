@@ -278,10 +278,10 @@ fn only_one_writer_folds_large_concurrent_bases() {
         result.state
     };
     let mut both = write(&writer.object, Dot::new(Actor(1), 2), false);
-    assert_eq!([1_000, 1_500].map(|now_ms| both.active_writers(now_ms).len()), [1, 0]);
+    assert_eq!([1_000, 1_500].map(|now_ms| both.active_writers(now_ms, |_| false).len()), [1, 0]);
     both.merge(&write(&writer.object, Dot::new(Actor(2), 1), false));
     assert!(write(&both, Dot::new(Actor(2), 3), true).has_patch());
-    assert_eq!(both.active_writers(1_500).len(), 2, "a base takes time to arrive");
+    assert_eq!(both.active_writers(1_500, |_| false).len(), 2, "a base takes time to arrive");
 }
 
 /// Both sides of a network partition may have filled the collection, and the error advises to remove members.

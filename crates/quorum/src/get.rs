@@ -17,7 +17,7 @@
 //! seen, unless it has expired.
 //!
 //! Only one owner has to send a large value. The others may omit it and list only their versions. If no reply
-//! contains the value, it is fetched from one of them, for the client or for read repair. Replies to
+//! contains the value, it is fetched from one of them, unless the client already has its response. Replies to
 //! follow-up queries omit large values too, so a large version that all replicas share is not transferred because
 //! they disagree about a small one.
 //!
@@ -691,22 +691,11 @@ impl GetFsm {
         self.tracker.participants.retain(|participant| !participant.is_reserve());
     }
 
-    /// Returns the get coordinator's next action after the client has received its response. Read repair may
-    /// still need to fetch a value.
-    fn action_after_response(&mut self) -> GetAction {
-        if !self.is_complete() {
-            return GetAction::Wait;
-        }
-        if self.deadline_passed || self.replicas_agree() || self.has_values() || self.skips_repair() {
-            return GetAction::Finished;
-        }
-        self.fetch_values(self.merged().missing().to_vec())
-    }
-
-    /// Returns `true` if a read of a few members would have to transfer layers only to repair them. Anti-entropy does that.
-    fn skips_repair(&self) -> bool {
-        let merged = self.merged();
-        self.projection.is_some() && merged.layer_bytes(|dot| merged.missing().contains(&dot)) > 0
+    /// Returns the get coordinator's next action after the client has received its response.
+    ///
+    /// No value is fetched only to repair it. On a narrow link, each get would request it again before it has arrived.
+    fn action_after_response(&self) -> GetAction {
+        if self.is_complete() { GetAction::Finished } else { GetAction::Wait }
     }
 
     /// Returns `true` if the replies to a read contain or supersede every version that the client's session
@@ -885,7 +874,7 @@ impl GetFsm {
         if !self.is_fetching() {
             return self.next_action();
         }
-        if self.has_responded() && self.skips_repair() {
+        if self.has_responded() {
             return GetAction::Wait;
         }
         match self.next_fetch() {

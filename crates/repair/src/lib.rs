@@ -4,7 +4,9 @@
 mod antientropy;
 mod handoff;
 mod scrub;
+mod sender;
 
 pub use antientropy::{AntiEntropy, combined_digest};
 pub use handoff::{HandoffPass, HintedHandoff};
 pub use scrub::Scrub;
+pub use sender::Senders;

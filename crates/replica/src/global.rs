@@ -281,6 +281,8 @@ impl GlobalStep<'_> {
             Input::DiskPressure(pressure) => {
                 self.cluster.links.local_disk_pressure = pressure;
                 self.for_each_shard(|_, shard| shard.cx.set_disk_pressure(pressure));
+                // Peers send only the writes that this node has last said it accepts.
+                self.broadcast_heartbeat();
             }
             Input::GcUrgency(urgency) => self.for_each_shard(|_, shard| shard.cx.set_gc_urgency(urgency)),
             Input::HostStatus(machine) => self.for_each_shard(|_, shard| shard.cx.host = machine.clone()),
@@ -508,7 +510,7 @@ impl GlobalStep<'_> {
             Timer::Heartbeat => self.on_heartbeat_timer(),
             Timer::Throttle => {
                 let limit = cluster.buckets.background_limit();
-                shard.cx.budget.throttle.set_max_rate(limit.map(|mib_per_sec| u64::from(mib_per_sec) << 20));
+                shard.cx.budget.set_max_rate(limit.map(|mib_per_sec| u64::from(mib_per_sec) << 20));
                 let other_shards = self.other_shards.iter_mut().map(|other| other.demands());
                 gramme_step::divide(
                     &mut std::iter::once(shard.demands()).chain(other_shards).collect::<Vec<_>>(),

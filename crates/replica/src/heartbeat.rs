@@ -101,7 +101,7 @@ impl GlobalStep<'_> {
         cx.stats.clock_skew_us = cluster.clock.local_offset(cx.now).map_or(0, i64::unsigned_abs);
     }
 
-    fn broadcast_heartbeat(&mut self) {
+    pub(crate) fn broadcast_heartbeat(&mut self) {
         // This includes nodes that have joined but own no partitions yet.
         for node in self.cluster.peers.connected() {
             self.send_heartbeat(node);

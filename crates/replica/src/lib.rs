@@ -11,6 +11,7 @@ mod probes;
 mod rebalance;
 mod replica;
 mod routes;
+mod serving;
 mod shard;
 mod start;
 mod status;

@@ -10,12 +10,12 @@ use gramme_cluster::ClusterState;
 use gramme_coordinator::{ClientExport, Coordinator, ExportKind, InFlightMemory, hash_range_in};
 use gramme_gossip::MemberState;
 use gramme_quorum::{GetError, ReplicaError};
-use gramme_repair::{AntiEntropy, HintedHandoff, Scrub};
+use gramme_repair::{AntiEntropy, HintedHandoff, Scrub, Senders};
 use gramme_ring::{KeyHash, NodeId, PartitionId};
 use gramme_shard::{ShardContext, ShardStore, to_replica_error};
 use gramme_step::{
-    ClientRequestId, Completion, Demand, Demands, Effect, GlobalTask, Input, Instant, LoadFailed, Now,
-    RequestId, ScanPage, ScanWaiter, ShardEvent, StepContext, Timer, WriteWaiter, shard_for,
+    ClientRequestId, Completion, Demand, Demands, Effect, FailedRequest, GlobalTask, Input, Instant,
+    LoadFailed, Now, RequestId, ScanPage, ScanWaiter, ShardEvent, StepContext, Timer, WriteWaiter, shard_for,
 };
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{ListKeys, Progress, RequestHeader, ScanIndex};
@@ -23,6 +23,7 @@ use gramme_wire::peer::{ListKeys, Progress, RequestHeader, ScanIndex};
 use crate::probes::Probes;
 use crate::rebalance::cleanup::{PartitionCleanup, progress};
 use crate::rebalance::deferred::DeferredRequests;
+use crate::serving::{Serving, WaitingRequest};
 
 #[derive(Debug)]
 pub(crate) struct Shard {
@@ -31,6 +32,8 @@ pub(crate) struct Shard {
     pub(crate) coordinator: Coordinator,
     pub(crate) handoff: HintedHandoff,
     pub(crate) anti_entropy: AntiEntropy,
+    senders: Senders,
+    serving: Serving,
     pub(crate) cleanup: PartitionCleanup,
     pub(crate) scrub: Scrub,
     pub(crate) deferred: DeferredRequests,
@@ -48,6 +51,8 @@ impl Shard {
             coordinator: Coordinator::new(memory),
             handoff: HintedHandoff::default(),
             anti_entropy: AntiEntropy::default(),
+            senders: Senders::default(),
+            serving: Serving::default(),
             cleanup: PartitionCleanup::default(),
             scrub,
             deferred: DeferredRequests::default(),
@@ -68,6 +73,7 @@ impl Shard {
             Job::Indexes => self.store.indexes.demand(),
             Job::Export => self.coordinator.export_demand(&self.cx),
             Job::DiskCheck => Demand::Idle,
+            Job::Serving => self.serving.demand(&self.cx),
         });
         (&mut self.cx, demands)
     }
@@ -100,7 +106,10 @@ impl Shard {
         match input {
             Input::Client { request_id, request } => {
                 local.cx.open_requests += 1;
-                self.is_active |= matches!(request, ClientRequest::Get(_) | ClientRequest::Put(_));
+                if matches!(request, ClientRequest::Get(_) | ClientRequest::Put(_)) {
+                    self.is_active = true;
+                    local.cx.budget.record_request();
+                }
                 self.on_client(cluster, request_id, request);
             }
             Input::CancelWatch(request_id) => self.coordinator.cancel_watch(local, request_id),
@@ -168,6 +177,16 @@ impl Shard {
             } else if let Some((request_id, response)) = self.cx.captured_replies.pop_front() {
                 let Self { cx, store, coordinator, .. } = self;
                 coordinator.on_captured_reply(&mut ShardContext { cx, cluster, store }, request_id, response);
+            } else if let Some(FailedRequest { to, id, error }) = self.cx.failed_requests.pop_front() {
+                self.on_failed(cluster, to, id, error);
+            } else if self.cx.transit.take_released() {
+                let Self { cx, store, coordinator, .. } = self;
+                coordinator.resend_waiting_writes(&mut ShardContext { cx, cluster, store });
+            } else if let Some(peer) = self.cx.due_senders.pop_first() {
+                let Self { cx, store, senders, handoff, anti_entropy, .. } = self;
+                senders.drive(&mut ShardContext { cx, cluster, store }, peer, handoff, anti_entropy);
+            } else if let Some(WaitingRequest { from, id, message, .. }) = self.serving.pop(&mut self.cx) {
+                self.handle(cluster, from, id, message);
             } else if self.coordinator.has_released_keys() {
                 let Self { cx, store, coordinator, .. } = self;
                 coordinator.continue_released_keys(&mut ShardContext { cx, cluster, store });
@@ -263,7 +282,20 @@ impl Shard {
             self.cx.notify_global(ShardEvent::PeerResponded(from));
             return self.cx.defer_to_global(Input::Message { from, id, message });
         }
-        if let Some(message) = self.defer_if_newer_layout(cluster, from, id, message) {
+        let Some(message) = self.defer_if_newer_layout(cluster, from, id, message) else { return };
+        if shard_for(self.cx.shard_range.depth, id, &message) != self.cx.shard_index() {
+            return self.handle(cluster, from, id, message);
+        }
+        if matches!(
+            message,
+            PeerMessage::Read(_)
+                | PeerMessage::ReadDigests(_)
+                | PeerMessage::Write(_)
+                | PeerMessage::Strict(_)
+        ) {
+            self.cx.budget.record_request();
+        }
+        if let Some(message) = self.serving.push(&self.cx, from, id, message) {
             self.handle(cluster, from, id, message);
         }
     }
@@ -318,7 +350,8 @@ impl Shard {
         if target != self.cx.shard_index() {
             return self.cx.forward_to_shard(target, Input::Message { from, id, message });
         }
-        let Self { cx, store, coordinator, handoff, anti_entropy, cleanup, .. } = self;
+        let Self { cx, store, coordinator, senders, anti_entropy, cleanup, .. } = self;
+        cx.transit.on_message(from, id, &message, cx.now.monotonic);
         let local = &mut ShardContext { cx, cluster, store };
         match message {
             PeerMessage::Read(read) => {
@@ -335,7 +368,7 @@ impl Shard {
             PeerMessage::Changed(watched) => coordinator.on_changed(local, KeyHash(watched.hash)),
             PeerMessage::Write(write) => local.on_write(from, id, write),
             PeerMessage::WriteReply(reply) => {
-                if !anti_entropy.on_write_reply(local, from, id, &reply) {
+                if !senders.on_write_reply(local, from, id, &reply) {
                     coordinator.on_write_reply(local, from, id, reply);
                 }
             }
@@ -349,10 +382,12 @@ impl Shard {
             PeerMessage::ScanIndex(request) => local.on_scan_index(from, id, request),
             PeerMessage::ScanIndexReply(reply) => coordinator.on_scan_index_reply(local, from, id, reply),
             PeerMessage::Hint(hint) => local.on_hint(from, id, hint),
-            PeerMessage::HintReply(reply) => handoff.on_reply(local, from, id, &reply),
+            PeerMessage::HintReply(reply) => senders.on_hint_reply(local, from, id, &reply),
             PeerMessage::RootsReply(reply) => anti_entropy.on_roots_reply(local, from, id, &reply),
             PeerMessage::LeavesReply(reply) => {
-                if !coordinator.on_export_leaves(local, from, id, &reply) {
+                if !local.cx.on_barrier_reply(from, id)
+                    && !coordinator.on_export_leaves(local, from, id, &reply)
+                {
                     anti_entropy.on_leaves_reply(local, from, id, &reply);
                 }
             }
@@ -393,14 +428,14 @@ impl Shard {
         }
     }
 
-    /// Notifies the coordinator, hinted handoff, anti-entropy and partition cleanup that a peer definitely
-    /// did not execute a request.
+    /// Notifies the owner of a request that it will get no reply. Only a background request may have been executed.
     fn on_failed(&mut self, cluster: &ClusterState, to: NodeId, id: RequestId, failure: ReplicaError) {
-        let Self { cx, store, coordinator, handoff, anti_entropy, cleanup, .. } = self;
+        let Self { cx, store, coordinator, senders, anti_entropy, cleanup, .. } = self;
+        cx.transit.on_undelivered(to, id);
         let local = &mut ShardContext { cx, cluster, store };
         coordinator.on_undelivered(local, to, id, failure);
-        handoff.on_failed(local, id);
-        anti_entropy.on_failed(local, to, id, failure);
+        senders.on_failed(local.cx, to, id, failure);
+        anti_entropy.on_failed(local, to, id);
         cleanup.on_failed(local.cx.now.monotonic, id);
     }
 
@@ -473,6 +508,7 @@ impl Shard {
     pub(crate) fn on_peer_up(&mut self, cluster: &ClusterState, peer: NodeId) {
         let Self { cx, store, coordinator, handoff, anti_entropy, .. } = self;
         let local = &mut ShardContext { cx, cluster, store };
+        local.cx.resume_transit(peer);
         coordinator.on_stale_replica(local.cx, peer);
         coordinator.wake_watches_at(local, peer);
         handoff.on_peer_up(local, peer);
@@ -485,11 +521,13 @@ impl Shard {
     }
 
     pub(crate) fn on_peer_down(&mut self, cluster: &ClusterState, peer: NodeId) {
-        let Self { cx, store, coordinator, handoff, anti_entropy, .. } = self;
+        let Self { cx, store, coordinator, senders, handoff, anti_entropy, .. } = self;
+        cx.transit.on_peer_down(peer);
+        senders.on_peer_down(cx, peer);
         let local = &mut ShardContext { cx, cluster, store };
         coordinator.on_peer_down(local, peer);
         anti_entropy.on_peer_down(local, peer);
-        handoff.on_peer_down(local, peer);
+        handoff.on_peer_down(peer);
     }
 
     /// Notifies anti-entropy that a peer's heartbeat arrived.
@@ -573,6 +611,7 @@ impl Shard {
         let local = &mut ShardContext { cx, cluster, store };
         anti_entropy.on_layout(local, changed);
         if has_removed_node {
+            local.cx.transit.retain_peers(|peer| !cluster.map.layout().is_removed(peer));
             anti_entropy.on_peer_data_loss(local);
         }
         coordinator.on_layout(local, changed);
@@ -620,6 +659,10 @@ impl Shard {
             Timer::Sweep => scrub.drive(local),
             Timer::AntiEntropy => anti_entropy.on_timer(local),
             Timer::Handoff => handoff.on_timer(local),
+            Timer::Sender => self.senders.on_timer(cx),
+            Timer::Serving => self.serving.on_timer(),
+            Timer::WorkerWait => cx.on_worker_wait_timer(),
+            Timer::Barrier => cx.on_barrier_timer(),
             Timer::Probe => self.probes.on_timer(cx),
             Timer::Degraded => coordinator.on_degraded_timer(local),
             Timer::Hedge => coordinator.on_hedge_timer(local),

@@ -80,6 +80,7 @@ impl GlobalStep<'_> {
         };
         let nodes: Vec<_> = layout.members().iter().map(|member| node_status(member.id)).collect();
         ClusterStatus {
+            is_cleaning_indexes: self.shards().any(|shard| shard.store.indexes.is_cleaning_up()),
             node: cx.local_id(),
             monotonic_us: now.0,
             time: cluster.clock.cluster_time(cx.now),

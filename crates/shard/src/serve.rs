@@ -8,8 +8,9 @@ use gramme_object::{DecodeError, IncomingObject, Key, MessageObject, OutgoingObj
 use gramme_ring::change::LayoutId;
 use gramme_ring::{KeyHash, NodeId, PartitionId};
 use gramme_step::{
-    CompareScan, DurabilityLevel, Input, LoadFailed, ObjectSnapshot, RangeReadScan, ReadWaiter, Rejection,
-    ReplyTo, RequestId, ScanPage, ScanRange, ScanWaiter, SpaceUse, WriteOptions, WriteWaiter, shard_for,
+    CompareScan, Cost, DurabilityLevel, Input, LoadFailed, ObjectSnapshot, RangeReadScan, ReadWaiter,
+    Rejection, ReplyTo, RequestId, ScanPage, ScanRange, ScanWaiter, SpaceUse, WriteOptions, WriteWaiter,
+    shard_for,
 };
 use gramme_vclock::Actor;
 use gramme_wire::PeerMessage;
@@ -490,7 +491,7 @@ impl ShardContext<'_> {
 
     /// Handles a peer's request to compare its keys in a hash range with the local rows.
     pub fn on_compare_range(&mut self, from: NodeId, id: RequestId, range: CompareRange) {
-        let CompareRange { header, first, last, after, last_key, keys, disk_pressure } = range;
+        let CompareRange { header, first, last, after, last_key, keys, disk_pressure, is_merged } = range;
         let after = after.map(|key| self.cluster.map.hash_key(key));
         let partition = header.partition;
         let admitted = self.admit_partition(&header).and_then(|()| {
@@ -519,6 +520,7 @@ impl ShardContext<'_> {
             last: ScanBound { hash: last, key: last_key },
             keys,
             disk_pressure,
+            is_merged,
         };
         match admitted {
             Ok(()) => {
@@ -537,6 +539,10 @@ impl ShardContext<'_> {
                 self.respond_compare_range(scan, ReplicaStatus::NotOwner, ComparisonResult::default());
             }
             Ok(page) => {
+                if scan.reply_to.node != self.cx.local_id() {
+                    let bytes = page.rows.iter().map(|(_, stored)| stored.len() as u64).sum();
+                    self.cx.charge_served(Cost::of_bytes(bytes));
+                }
                 let comparison = self.compare(scan, &page);
                 self.respond_compare_range(scan, ReplicaStatus::DoneSynced, comparison);
             }
@@ -554,6 +560,7 @@ impl ShardContext<'_> {
         let mut objects = Vec::new();
         let mut bytes = 0;
         let mut last = None;
+        let mut has_omissions = false;
         let mut space = SpaceFilter::new(self.pressure_for_repairs(scan.partition), scan.disk_pressure);
         for (hashed_key, stored) in
             page.rows.iter().take_while(|(hashed_key, _)| scan.last.covers(hashed_key))
@@ -579,12 +586,8 @@ impl ShardContext<'_> {
             if !is_needed {
                 continue;
             }
-            if !space.may_send(&object, theirs.get(key).copied()) {
-                // The reply to the peer's row would include this one.
-                theirs.remove(key);
-                continue;
-            }
             let is_held = |dot| theirs.get(key).is_some_and(|row| row.context.covers(dot));
+            let needed: Vec<_> = object.versions().dots().filter(|dot| !is_held(*dot)).collect();
             let partial =
                 OutgoingObject::without_layers(&object, 0, is_held).map(|partial| partial.to_message());
             let size = partial.as_ref().map_or_else(|| stored.len(), MessageObject::len);
@@ -592,6 +595,15 @@ impl ShardContext<'_> {
                 // The rest is compared in a later request.
                 through = ScanBound::at(last);
                 break;
+            }
+            if !space.may_send(&object, theirs.get(key).copied())
+                || scan.is_merged
+                    && !self.cx.try_reply_with(scan.reply_to.node, hashed_key.hash, &needed, size)
+            {
+                // The reply to the peer's row would include this one.
+                theirs.remove(key);
+                has_omissions = true;
+                continue;
             }
             last = Some(hashed_key);
             bytes += size;
@@ -601,7 +613,8 @@ impl ShardContext<'_> {
         let is_missing = |key: &Key| is_owned && through.covers(&self.cluster.map.hash_key(key.clone()));
         let missing = theirs.into_values().filter(|row| is_missing(&row.key) && space.may_request(row));
         let missing_keys = missing.map(|row| row.key.clone()).collect();
-        ComparisonResult { objects, missing_keys, through, is_corrupt, lacks_space: space.has_omitted }
+        has_omissions |= space.has_omitted;
+        ComparisonResult { objects, missing_keys, through, is_corrupt, has_omissions }
     }
 
     /// Returns the disk pressure by which the rows of `partition` are selected for this node. A recovery has a reserve.
@@ -618,7 +631,7 @@ impl ShardContext<'_> {
         comparison: ComparisonResult,
     ) {
         let header = reply_header(self.cluster, self.store, scan.partition, status);
-        let ComparisonResult { objects, missing_keys, through, is_corrupt, lacks_space } = comparison;
+        let ComparisonResult { objects, missing_keys, through, is_corrupt, has_omissions } = comparison;
         let reply = CompareRangeReply {
             header,
             objects,
@@ -626,7 +639,7 @@ impl ShardContext<'_> {
             through: through.hash,
             last_key: through.key,
             is_corrupt,
-            lacks_space,
+            has_omissions,
         };
         self.cx.respond(scan.reply_to, PeerMessage::CompareRangeReply(reply));
     }
@@ -640,7 +653,7 @@ struct ComparisonResult {
     missing_keys: Vec<Key>,
     through: ScanBound,
     is_corrupt: bool,
-    lacks_space: bool,
+    has_omissions: bool,
 }
 
 /// Returns the digest of a stored row's versions, or `None` if it has no versions.

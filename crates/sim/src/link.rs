@@ -25,6 +25,10 @@ const SUSPECT_TIMEOUT_US: u64 = 600_000;
 const UNRESPONSIVE_TIMEOUT_US: u64 = 1_000_000;
 /// The maximum size of a reply that may fill a send buffer to twice its capacity, in bytes.
 const MAX_SMALL_REPLY_BYTES: u64 = 1 << 10;
+/// The size above which smaller messages overtake a message, in bytes.
+const LARGE_FRAME_BYTES: usize = 64 << 10;
+/// The size above which a message counts toward [`Link::row_bytes`]. Heartbeats, digests and ordinary patches are smaller.
+const LARGE_ROW_BYTES: u64 = 8 << 10;
 
 /// The properties of a link.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -62,17 +66,23 @@ impl LinkConfig {
 pub(crate) enum StreamKind {
     Control,
     Foreground,
+    LargeForeground,
     Background,
+    LargeBackground,
+    /// The barriers, which overtake nothing.
+    Barrier,
 }
 
 impl StreamKind {
-    pub(crate) fn of(message: &PeerMessage) -> Self {
-        if message.is_control() {
-            Self::Control
-        } else if matches!(message.priority(), Priority::Background) {
-            Self::Background
-        } else {
-            Self::Foreground
+    /// Returns the stream of a message whose encoding has `bytes` bytes.
+    pub(crate) fn of(message: &PeerMessage, bytes: usize) -> Self {
+        match (message.priority(), bytes > LARGE_FRAME_BYTES) {
+            _ if message.is_barrier() => Self::Barrier,
+            _ if message.is_control() => Self::Control,
+            (Priority::Foreground, false) => Self::Foreground,
+            (Priority::Foreground, true) => Self::LargeForeground,
+            (Priority::Background, false) => Self::Background,
+            (Priority::Background, true) => Self::LargeBackground,
         }
     }
 }
@@ -142,7 +152,9 @@ pub(crate) struct Link {
     pub(crate) liveness: Liveness,
     /// The time of the scheduled call of [`Self::transmit`].
     pub(crate) timer: Option<u64>,
-    streams: [Stream; 3],
+    /// The total size of the large messages that the link has accepted.
+    pub(crate) row_bytes: u64,
+    streams: [Stream; StreamKind::Barrier as usize + 1],
     /// The time at which the last flight has left the sender.
     free_at: u64,
     unacked_since: Option<u64>,
@@ -157,7 +169,7 @@ impl Link {
 
     /// Closes the connection, which discards its unsent messages.
     pub(crate) fn close(&mut self) {
-        *self = Self { config: self.config, ..Self::default() };
+        *self = Self { config: self.config, row_bytes: self.row_bytes, ..Self::default() };
     }
 
     /// Queues a message that the rest of the network delays by `delay_us`. Returns `false` if its buffer is full.
@@ -168,6 +180,7 @@ impl Link {
         if !stream.queue.is_empty() && stream.unsent_bytes + bytes > factor * self.config.buffer_bytes {
             return false;
         }
+        self.row_bytes += if bytes > LARGE_ROW_BYTES { bytes } else { 0 };
         stream.unsent_bytes += bytes;
         stream.queue.push_back(QueuedPacket { packet, unsent_bytes: bytes, delay_us });
         true

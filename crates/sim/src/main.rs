@@ -62,6 +62,7 @@ fn settings(cli: &Args, faults: Option<FaultSet>, seed: u64) -> Settings {
     settings.keys = cli.keys.unwrap_or(settings.keys).max(1);
     settings.is_mostly_strict = cli.strict;
     settings.is_transactions_only = cli.transactions;
+    settings.is_backlog_only = cli.backlog;
     settings.has_mixed_versions = cli.mixed_versions.unwrap_or(settings.has_mixed_versions);
     settings
 }

@@ -59,6 +59,7 @@ pub(crate) fn run(seeds: u64, operations: u64, only: &str) -> ExitCode {
             .map(|settings| Settings {
                 is_mostly_strict,
                 is_transactions_only: bug.description().contains("transactions:"),
+                is_backlog_only: bug.description().contains("backlog:"),
                 has_mixed_versions: needs_upgrade || settings.has_mixed_versions,
                 ..*settings
             })

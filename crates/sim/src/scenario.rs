@@ -94,6 +94,7 @@ impl Scenario {
             faults: FaultSet::default(),
             is_mostly_strict: false,
             is_transactions_only: false,
+            is_backlog_only: false,
             has_mixed_versions: false,
         };
         let mut cluster = Cluster::new(settings);

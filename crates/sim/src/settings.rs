@@ -52,6 +52,8 @@ pub struct Settings {
     pub is_mostly_strict: bool,
     /// Whether the run consists only of the check of transactions.
     pub is_transactions_only: bool,
+    /// Whether the run consists only of the backlog phase.
+    pub is_backlog_only: bool,
     /// Whether nodes are upgraded to the test-only next version, and downgraded again.
     pub has_mixed_versions: bool,
 }
@@ -94,7 +96,40 @@ impl Settings {
             gc_interval_ms: [500, Limits::DEFAULT.gc_interval_ms][rng.random_range(0..2)],
             is_mostly_strict: false,
             is_transactions_only: false,
+            is_backlog_only: false,
             has_mixed_versions: fork(seed, "mixed versions").random_range(0..4) == 0,
+        }
+    }
+
+    /// Returns a simulated node's resource limits: pending write batches, cache size, hint storage, the
+    /// large-value threshold and the interval of garbage collection.
+    pub(crate) const fn limits(&self) -> Limits {
+        let Self {
+            staged: staged_batches,
+            cached: cache_bytes,
+            hints: hint_bytes,
+            large_value_bytes,
+            gc_interval_ms,
+            ..
+        } = *self;
+        Limits {
+            staged_batches,
+            cache_bytes,
+            hint_bytes,
+            large_value_bytes,
+            // A quarter of the seeds, and the scenarios, read from all owners. In the others, most gets start
+            // with a quorum even during faults.
+            read_repair_window_ms: [u32::MAX, 0, 0, 500][(self.seed % 4) as usize],
+            gc_interval_ms,
+            // A scenario can fill a collection of this size quickly.
+            collection_bytes: Limits::DEFAULT.string_bytes,
+            // Patches start at one or at a few elements. The other runs use whole versions.
+            patch_base_bytes: [0, 0, 150, Limits::DEFAULT.patch_base_bytes][(self.seed / 8 % 4) as usize],
+            // With the default, the few members of a simulated collection would always be folded.
+            absorb_percent: [100, 50, 0][(self.seed % 3) as usize],
+            // With two, small clusters also have peers that are not witnesses.
+            witnesses: [Limits::DEFAULT.witnesses, 2][(self.seed / 32 % 2) as usize],
+            ..Limits::DEFAULT
         }
     }
 
@@ -116,6 +151,9 @@ impl Settings {
         }
         if self.is_transactions_only {
             command += " --transactions";
+        }
+        if self.is_backlog_only {
+            command += " --backlog";
         }
         if self.has_mixed_versions != default.has_mixed_versions {
             command += if self.has_mixed_versions { " --mixed-versions" } else { " --mixed-versions=false" };
@@ -161,6 +199,7 @@ impl fmt::Display for Settings {
             faults,
             is_mostly_strict,
             is_transactions_only: _,
+            is_backlog_only: _,
             has_mixed_versions,
         } = self;
         let versions = if *has_mixed_versions { " with mixed versions" } else { "" };

@@ -14,6 +14,7 @@ mod space_use;
 mod step_context;
 mod table;
 mod timers;
+mod transit;
 
 pub use budget::{Budget, Cost, Demand, Demands, divide};
 pub use commit_tracker::CommitTracker;
@@ -32,6 +33,9 @@ pub use ops::{
     ScanWaiter, StagedUpdate, WriteOptions, WriteWaiter, done_status,
 };
 pub use space_use::SpaceUse;
-pub use step_context::{GlobalTask, MissedWrite, StepContext, max_requests_per_shard, shard_for};
+pub use step_context::{
+    FailedRequest, GlobalTask, MissedWrite, StepContext, max_requests_per_shard, shard_for,
+};
 pub use table::Table;
 pub use timers::{Timer, Timers};
+pub use transit::{Carrier, Copies, RESPONSE_TIMEOUT_US, Transit};

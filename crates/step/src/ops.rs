@@ -286,6 +286,8 @@ pub struct CompareScan {
     pub keys: Vec<ComparedKey>,
     /// The disk pressure of the requester.
     pub disk_pressure: DiskPressure,
+    /// Whether the requester merges the rows, like those that are in transit to it.
+    pub is_merged: bool,
     /// The maximum number of rows to read.
     pub limit: usize,
 }

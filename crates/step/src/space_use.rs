@@ -74,7 +74,8 @@ impl SpaceUse {
     }
 
     /// Returns the effect of replacing a key's stored state `old` with `new`.
-    pub(crate) fn of(old: &Object, new: &Object) -> Self {
+    #[must_use]
+    pub fn of(old: &Object, new: &Object) -> Self {
         let before = value_bytes(old);
         let after = value_bytes(new);
         if !new.has_value() || after < before / 2 {

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use gramme_api::{HashedKey, HostStatus, MAX_SHARDS, Response, Stats, is_within, shard_of};
 use gramme_base::{ClusterVersion, planted};
 use gramme_object::Object;
+use gramme_quorum::ReplicaError;
 use gramme_ring::{KeyHash, NodeId, PartitionId};
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{DiskPressure, Priority, ReplicaStatus};
@@ -23,6 +24,7 @@ use crate::io::{BatchOp, ClientRequestId, Effect, Input, Now, ShardEvent};
 use crate::ops::{CommitWaiter, Completion, DurabilityLevel, Rejection, ReplyTo, WriteWaiter, done_status};
 use crate::space_use::SpaceUse;
 use crate::timers::{Timer, Timers};
+use crate::transit::Transit;
 
 const ID_STRIDE: u64 = MAX_SHARDS as u64;
 /// The time to live of a reply to another node, in microseconds.
@@ -44,6 +46,14 @@ pub enum GlobalTask {
 pub struct MissedWrite {
     pub owner: NodeId,
     pub hashed_key: HashedKey,
+}
+
+/// A request that ends without a reply from its peer.
+#[derive(Debug)]
+pub struct FailedRequest {
+    pub to: NodeId,
+    pub id: RequestId,
+    pub error: ReplicaError,
 }
 
 /// A shard's environment for running a step: its configuration, clock, timers, commit tracker and pending
@@ -68,6 +78,7 @@ pub struct StepContext {
     pub budget: Budget,
     pub timers: Timers,
     pub commits: CommitTracker,
+    pub transit: Transit,
     /// The lowest version of this shard's batches: the cluster version of the layout that the node has or is storing.
     pub batch_version: ClusterVersion,
     /// The current level of free disk space.
@@ -97,6 +108,10 @@ pub struct StepContext {
     pub stale_replicas: BTreeMap<NodeId, Instant>,
     /// The missed writes that are waiting to be passed to anti-entropy.
     pub missed_writes: Vec<MissedWrite>,
+    /// The failures that are waiting to be dispatched to their requests.
+    pub failed_requests: VecDeque<FailedRequest>,
+    /// The peers whose sender of background rows may have work.
+    pub due_senders: BTreeSet<NodeId>,
     /// The highest commit log position that this shard has received for each peer and timeline, awaiting
     /// node-wide processing.
     pub peer_positions: BTreeMap<(NodeId, u64), u64>,
@@ -173,6 +188,7 @@ impl StepContext {
             stats: Stats::default(),
             timers: Timers::default(),
             commits: CommitTracker::default(),
+            transit: Transit::default(),
             disk_pressure: DiskPressure::Normal,
             gc_urgency: NonZeroU64::MIN,
             recovery_bytes: 0,
@@ -187,6 +203,8 @@ impl StepContext {
             completions: VecDeque::new(),
             stale_replicas: BTreeMap::new(),
             missed_writes: Vec::new(),
+            failed_requests: VecDeque::new(),
+            due_senders: BTreeSet::new(),
             peer_positions: BTreeMap::new(),
             tasks: VecDeque::new(),
             out: Vec::new(),
@@ -288,6 +306,11 @@ impl StepContext {
     pub fn mark_stale_since(&mut self, peer: NodeId, written_at: Instant) {
         let since = self.stale_replicas.entry(peer).or_insert(written_at);
         *since = written_at.min(*since);
+    }
+
+    /// Lets the sender of background rows for `peer` continue in this step.
+    pub fn wake_sender(&mut self, peer: NodeId) {
+        self.due_senders.insert(peer);
     }
 
     /// Records that the cluster version is at least `version`. Debug builds check sent messages against it.

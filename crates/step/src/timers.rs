@@ -40,8 +40,16 @@ pub enum Timer {
     ProgressTimeout,
     /// A timer that starts delivering stored hints to the target nodes that can receive them.
     HandoffRound,
-    /// Continue or time out hint deliveries.
+    /// Continue the hint deliveries that wait for the rate limit.
     Handoff,
+    /// Enlarge the windows that rejected or lost rows have reduced.
+    Sender,
+    /// Ask the peers that have not replied whether their messages have left the link.
+    Barrier,
+    /// Handle the background requests of peers that have waited for the rate limit.
+    Serving,
+    /// Measure how long an event waits for the worker.
+    WorkerWait,
     /// A timer that ends a restarted node's wait for all owners to confirm that its data was not rolled back.
     VerifyDeadline,
     /// A timer that ends a restarted node's wait for any other owner.
@@ -112,6 +120,10 @@ impl Timer {
             | Self::ProgressTimeout
             | Self::HandoffRound
             | Self::Handoff
+            | Self::Sender
+            | Self::Barrier
+            | Self::Serving
+            | Self::WorkerWait
             | Self::VerifyDeadline
             | Self::Provisional
             | Self::Silence
@@ -149,6 +161,10 @@ impl Timer {
             | Self::ProgressTimeout
             | Self::HandoffRound
             | Self::Handoff
+            | Self::Sender
+            | Self::Barrier
+            | Self::Serving
+            | Self::WorkerWait
             | Self::VerifyDeadline
             | Self::Provisional
             | Self::Hedge

@@ -56,6 +56,13 @@ const SLOW_READER_REASON: &str = "the client is not reading its replies";
 /// The number of QUIC priorities for the large frames of one [`Priority`].
 const LARGE_FRAME_PRIORITIES: i32 = 1 << 29;
 
+/// An entry of a queue of large frames.
+enum Queued {
+    Large(QueuedLargeFrame),
+    /// A small frame that must not overtake the earlier entries.
+    Barrier(Frame),
+}
+
 /// A large frame that waits to be sent.
 struct QueuedLargeFrame {
     frame: Frame,
@@ -158,7 +165,7 @@ impl SendPermit {
             Priority::Background => &connection.inner.large_background,
         };
         let queued = QueuedLargeFrame { frame, queued_at: Instant::now(), held: (own, shared, guard) };
-        queue.send(queued).map_err(|_| SendError::Closed)
+        queue.send(Queued::Large(queued)).map_err(|_| SendError::Closed)
     }
 }
 
@@ -184,8 +191,8 @@ struct Inner {
     foreground: SendBuffer,
     background: SendBuffer,
     foreground_delay: QueueDelay,
-    large_foreground: mpsc::UnboundedSender<QueuedLargeFrame>,
-    large_background: mpsc::UnboundedSender<QueuedLargeFrame>,
+    large_foreground: mpsc::UnboundedSender<Queued>,
+    large_background: mpsc::UnboundedSender<Queued>,
     /// The memory pool for large frames that are queued for sending.
     large_send_memory: ByteSemaphore,
     /// The limits shared by all client connections. `None` unless this is an inbound client connection.
@@ -322,6 +329,18 @@ impl Connection {
         encode: impl FnOnce(&mut Vec<u8>),
     ) -> Result<(), SendError> {
         self.enqueue(priority, header, Some(Box::new(guard)), encode)
+    }
+
+    /// Queues a small frame behind all background frames and all large frames, which it would otherwise overtake.
+    ///
+    /// The frame is dropped if the send buffer is full when its turn comes.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`SendError::Closed`] if the connection has closed.
+    pub fn send_barrier(&self, frame: Frame) -> Result<(), SendError> {
+        self.inner.is_used.store(true, Ordering::Relaxed);
+        self.inner.large_foreground.send(Queued::Barrier(frame)).map_err(|_| SendError::Closed)
     }
 
     fn enqueue(
@@ -733,16 +752,13 @@ fn handle_control_frame(connection: &Connection, frame: &Frame) -> bool {
 ///
 /// A partial frame is useless, so each has a lower QUIC priority than its predecessor. Disabling quinn's `send_fairness`
 /// would not do: it then finishes the current stream even before one of a higher priority.
-async fn send_large(
-    connection: Connection,
-    priority: Priority,
-    mut frames: mpsc::UnboundedReceiver<QueuedLargeFrame>,
-) {
+async fn send_large(connection: Connection, priority: Priority, mut frames: mpsc::UnboundedReceiver<Queued>) {
     let mut in_flight = VecDeque::new();
     for position in (1..=LARGE_FRAME_PRIORITIES).cycle() {
         // Background frames leave one of the peer's streams for foreground frames.
         if in_flight.len() == MAX_CONCURRENT_LARGE_FRAMES - 1
             && let Some(oldest) = in_flight.pop_front()
+            && priority == Priority::Background
         {
             let _ = SendStream::stopped(&oldest).await;
         }
@@ -752,7 +768,15 @@ async fn send_large(
             _ = connection.inner.quic.closed() => return,
             frame = frames.recv() => frame,
         };
-        let Some(QueuedLargeFrame { frame, queued_at, held: _held }) = frame else { return };
+        let QueuedLargeFrame { frame, queued_at, held: _held } = match frame {
+            Some(Queued::Large(large)) => large,
+            Some(Queued::Barrier(frame)) => {
+                let earlier: Vec<_> = in_flight.iter().map(SendStream::stopped).collect();
+                tokio::spawn(pass_barrier(connection.clone(), priority, earlier, frame));
+                continue;
+            }
+            None => return,
+        };
         // Background requests have their own flow control, and are still useful if they arrive late.
         if priority == Priority::Foreground
             && frame.expires_at(queued_at).is_some_and(|at| at < Instant::now())
@@ -781,9 +805,20 @@ async fn send_large(
         if sent.is_err() {
             tracing::warn!(role = ?connection.inner.role, bytes, "timed out while sending a large message");
         }
-        if priority == Priority::Background {
-            in_flight.extend(stream);
+        in_flight.extend(stream);
+    }
+}
+
+/// Waits until the peer has received the `earlier` large frames of `priority`, and passes a barrier on to the next queue.
+async fn pass_barrier(connection: Connection, priority: Priority, earlier: Vec<impl Future>, frame: Frame) {
+    for stream in earlier {
+        stream.await;
+    }
+    match priority {
+        Priority::Control | Priority::Foreground => {
+            drop(connection.inner.large_background.send(Queued::Barrier(frame)))
         }
+        Priority::Background => drop(connection.inner.background.push(&frame)),
     }
 }
 

@@ -157,6 +157,37 @@ async fn frames_overtake_large_background_frames() {
     }
 }
 
+#[tokio::test(start_paused = true)]
+async fn barrier_overtakes_no_frame() {
+    const BARRIER_ID: u64 = 99;
+    // Above 1 MiB, flow control stops a frame's stream while the link has room.
+    for (bytes, bytes_per_second) in [(300_000, 100_000), (3 << 20, 100_000_000)] {
+        for priority in [Priority::Foreground, Priority::Background] {
+            let ca = CertificateAuthority::create("test").expect("a CA");
+            let net = SimNetwork::new(1, Conditions::default());
+            let [(_receiver, mut received), (sender, _events)] =
+                [1, 2].map(|port| side(&net, port, &ca, &ca.issue_node(&[]).expect("a node")));
+            let connection = sender.connect(address(1), Protocol::Node, None).await.expect("a connection");
+            net.add_bottleneck(
+                &[address(2)],
+                Bottleneck { bytes_per_second, max_delay: Duration::from_millis(200) },
+            );
+            for id in 0..6 {
+                assert!(try_send(&connection, priority, id, bytes));
+            }
+            connection.send_barrier(Frame::control(Kind::Request, BARRIER_ID)).expect("an open connection");
+
+            let mut ids = Vec::new();
+            while ids.len() < 7 {
+                if let ConnectionEvent::Frames { frames, .. } = received.recv().await.expect("an event") {
+                    ids.extend(frames.iter().map(|frame| frame.id));
+                }
+            }
+            assert_eq!(ids.last(), Some(&BARRIER_ID), "{ids:?} with {bytes} bytes at {priority:?}");
+        }
+    }
+}
+
 /// What the nodes of two sites observe while they saturate the link between them.
 #[derive(Debug)]
 struct Saturation {

@@ -735,6 +735,21 @@ impl PeerMessage {
         matches!(self.attributes().class, TrafficClass::Control)
     }
 
+    /// Returns a request that arrives after all earlier messages, and whose reply does so too.
+    ///
+    /// It asks for the leaves of no partition, which every release answers.
+    #[must_use]
+    pub const fn barrier() -> Self {
+        Self::Leaves(Leaves { partitions: Vec::new() })
+    }
+
+    /// Returns `true` if the message is a [barrier](Self::barrier) or the reply to one, and must overtake no large message.
+    #[must_use]
+    pub const fn is_barrier(&self) -> bool {
+        matches!(self, Self::Leaves(request) if request.partitions.is_empty())
+            || matches!(self, Self::LeavesReply(reply) if reply.leaves.is_empty())
+    }
+
     /// Returns the message's priority. Background messages are sent on a separate stream.
     #[must_use]
     #[inline]

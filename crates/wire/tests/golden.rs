@@ -440,6 +440,7 @@ fn peer_messages() -> Vec<PeerMessage> {
         }),
         PeerMessage::ReadDigestsReply(ReadDigestsReply { offset: 3, digests: vec![Some(6), None] }),
         PeerMessage::CompareRange(CompareRange {
+            is_merged: false,
             disk_pressure: gramme_wire::peer::DiskPressure::Normal,
             after: Some(key()),
             last_key: Some(key()),
@@ -449,7 +450,7 @@ fn peer_messages() -> Vec<PeerMessage> {
             keys: vec![ComparedKey { data_size: 0, key: key(), digest: 3, context: context() }],
         }),
         PeerMessage::CompareRangeReply(CompareRangeReply {
-            lacks_space: false,
+            has_omissions: false,
             last_key: Some(key()),
             header: reply(ReplicaStatus::DoneSynced),
             objects: vec![(key(), b"o".to_vec().into())],
@@ -864,8 +865,9 @@ fn second_version_messages() -> Vec<PeerMessage> {
             PeerMessage::CompareRange(range) => {
                 range.disk_pressure = gramme_wire::peer::DiskPressure::Low;
                 range.keys[0].data_size = 11;
+                range.is_merged = true;
             }
-            PeerMessage::CompareRangeReply(reply) => reply.lacks_space = true,
+            PeerMessage::CompareRangeReply(reply) => reply.has_omissions = true,
             PeerMessage::CountSubscribers(query) => query.counts_receivers = true,
             PeerMessage::ReadDigests(request) => request.ordered_keys = vec![None, Some(key())],
             PeerMessage::Read(Read { extras: Some(extras), .. }) => extras.is_ordered = true,

@@ -30,6 +30,8 @@ pub enum ClusterTime {
 /// The status of the cluster as seen by one node.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ClusterStatus {
+    /// Whether this node may still have rows of dropped indexes.
+    pub is_cleaning_indexes: bool,
     pub node: NodeId,
     /// The time of this status on the node's monotonic clock, in microseconds.
     pub monotonic_us: u64,

@@ -112,11 +112,17 @@ pub(super) fn lacks_memory(
 fn patch_policy(
     cx: &StepContext,
     cluster: &ClusterState,
+    store: &ShardStore,
     hashed_key: &HashedKey,
     object: &Object,
 ) -> PatchPolicy {
     let local_id = cx.local_id();
-    let mut writers = object.active_writers(cluster.clock.now_ms(cx.now)).into_iter().map(NodeId);
+    let is_late = |node: NodeId| {
+        store.awaits_fold(object, cluster.peers.times(node).0, cx.now.monotonic)
+            && cluster.link(node).is_alive()
+    };
+    let active = object.active_writers(cluster.clock.now_ms(cx.now), |node| is_late(NodeId(node)));
+    let mut writers = active.into_iter().map(NodeId);
     PatchPolicy {
         min_base_bytes: cx.limits.patch_base_bytes,
         absorb_percent: cx.limits.absorb_percent,
@@ -398,6 +404,6 @@ fn command_context(
         max_collection_bytes: cx.limits.collection_bytes,
         max_string_bytes: cx.limits.string_bytes,
         patches: (object.collection_bytes() >= cx.limits.patch_base_bytes)
-            .then(|| patch_policy(cx, cluster, hashed_key, object)),
+            .then(|| patch_policy(cx, cluster, local.store, hashed_key, object)),
     }
 }

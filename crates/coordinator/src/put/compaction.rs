@@ -159,7 +159,7 @@ fn can_read_completely(local: &ShardContext<'_>, partition: PartitionId) -> bool
     let mut others = cluster.map.layout().other_owners(partition, local_id);
     local.store.owns(partition)
         && cluster.map.is_stable(partition)
-        && others.all(|owner| cluster.peers.is_responsive(owner))
+        && others.all(|owner| cluster.link(owner).is_responsive())
         && cluster.is_handoff_complete(local_id, local.cx.boot, partition)
         && !local.has_pending_handoff(partition)
 }

@@ -66,11 +66,15 @@ impl Object {
     /// Returns the IDs of the nodes that may still be writing a CRDT key at `now_ms` (Unix milliseconds).
     ///
     /// A writer's later patches wait until its large layers have arrived, so it stays active for longer if there are any.
+    /// It also stays active while its writes `are_late`.
     #[must_use]
-    pub fn active_writers(&self, now_ms: u64) -> Vec<u64> {
+    pub fn active_writers(&self, now_ms: u64, are_late: impl Fn(u64) -> bool) -> Vec<u64> {
         let Some(state) = self.merged_crdt() else { return Vec::new() };
         let silence_ms = MAX_SILENCE_MS + state.concurrent_bytes() as u64 / SLOW_LINK_BYTES_PER_MS;
-        let active = state.writers().iter().filter(|writer| writer.observed.millis() + silence_ms > now_ms);
+        let active = state
+            .writers()
+            .iter()
+            .filter(|writer| writer.observed.millis() + silence_ms > now_ms || are_late(writer.node));
         active.map(|writer| writer.node).collect()
     }
 

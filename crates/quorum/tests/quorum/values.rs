@@ -167,30 +167,24 @@ fn lost_value_is_not_returned_as_empty() {
 }
 
 #[test]
-fn omitted_value_is_requested_for_read_repair() {
+fn value_is_neither_fetched_nor_repaired_after_the_response() {
     let mut get = GetFsm::new(&quorum_sets(1), 0);
     assert_eq!(get.on_reply(A, empty_reply()), GetAction::Respond(Whole(Object::new())));
     reply_without_values(&mut get, B, &full(V));
-    assert_eq!(reply_without_values(&mut get, C, &full(V)), fetch_action(B, &[V]));
-    assert!(!get.is_complete());
-    assert_eq!(
-        get.on_values(B, GetReply::Object(full(V).into()), &[], &ReplyExtras::default()),
-        GetAction::Finished
-    );
+    assert_eq!(reply_without_values(&mut get, C, &full(V)), GetAction::Finished);
+    assert_eq!(get.read_repairs(), []);
+}
+
+#[test]
+fn value_in_a_late_reply_is_repaired() {
+    let mut get = GetFsm::new(&quorum_sets(1), 0);
+    get.on_reply(A, empty_reply());
+    reply_without_values(&mut get, B, &full(V));
+    assert_eq!(get.on_reply(C, GetReply::Object(full(V).into())), GetAction::Finished);
     assert_eq!(
         get.read_repairs(),
         [gramme_quorum::ReadRepair { node: A, position: position(0, 0), object: full(V) }]
     );
-}
-
-#[test]
-fn read_repair_never_sends_version_without_value() {
-    let mut get = GetFsm::new(&quorum_sets(1), 0);
-    get.on_reply(A, empty_reply());
-    reply_without_values(&mut get, B, &full(V));
-    assert_eq!(reply_without_values(&mut get, C, &full(V)), fetch_action(B, &[V]));
-    assert_eq!(get.on_deadline(), GetAction::Finished);
-    assert!(get.read_repairs().iter().all(|repair| has_all_values(&repair.object)));
 }
 
 /// The owner receives the version between its first reply and the dot query.

@@ -11,19 +11,18 @@
 use std::ops::Range;
 
 use gramme_api::{HashedKey, ScanBound, digest_of};
-use gramme_object::{IncomingObject, Key, MessageObject, OutgoingObject, Sibling, StoredObject};
-use gramme_quorum::ReplicaPosition;
+use gramme_object::{IncomingObject, Key, MessageObject, Sibling, StoredObject};
 use gramme_ring::{NodeId, PartitionId};
-use gramme_shard::{ChangeMarker, ShardContext, decode_incoming, repair_durability, request_header};
-use gramme_step::{
-    Instant, RequestId, SCAN_BATCH_ROWS, ScanRange, ScanWaiter, SpaceUse, WriteOptions, WriteWaiter,
-};
+use gramme_shard::{ChangeMarker, ShardContext, decode_incoming, repair_durability};
+use gramme_step::{Instant, SCAN_BATCH_ROWS, ScanRange, ScanWaiter, SpaceUse, WriteOptions, WriteWaiter};
 use gramme_vclock::Context;
-use gramme_wire::PeerMessage;
-use gramme_wire::peer::{CompareRangeReply, ComparedKey, Priority, Repair};
+use gramme_wire::peer::{CompareRangeReply, ComparedKey, Priority};
 
-/// The timeout for anti-entropy responses, in microseconds.
-pub(super) const RESPONSE_TIMEOUT_US: u64 = 10_000_000;
+use crate::sender::{Row, Source};
+
+/// The time after which a page that has made no progress ends its exchange, in microseconds. Lost requests are detected long
+/// before, unless the link needs that long for them.
+const STALL_TIMEOUT_US: u64 = 600_000_000;
 /// The number of local rows that a page may have, even if the peer has compared none of the previous one.
 const MIN_PAGE_ROWS: usize = 8;
 
@@ -56,6 +55,8 @@ pub(super) struct LeafComparison {
     pub(super) scanned_through: ScanBound,
     /// The state of the partition when the scan for `rows` started.
     scanned_at: ChangeMarker,
+    /// The time at which the scan for `rows` started.
+    read_at: Instant,
     /// The rows received from the peer in a Merkle leaf comparison that are waiting for local write capacity.
     received: Vec<(Key, MessageObject)>,
     pub(super) keys: u64,
@@ -89,6 +90,7 @@ impl LeafComparison {
             row_limit: SCAN_BATCH_ROWS,
             scanned_through: ScanBound::default(),
             scanned_at: None,
+            read_at: local.cx.now.monotonic,
             received: Vec::new(),
             keys: 0,
             bytes: 0,
@@ -106,7 +108,8 @@ impl LeafComparison {
 
     /// Starts reading the next page of local rows for a Merkle leaf comparison.
     pub(super) fn read(&mut self, local: &mut ShardContext<'_>, comparison_id: u64) {
-        self.deadline = Some(local.cx.now.monotonic + RESPONSE_TIMEOUT_US);
+        self.deadline = Some(local.cx.now.monotonic + STALL_TIMEOUT_US);
+        self.read_at = local.cx.now.monotonic;
         self.scanned_at = local.store.change_marker(self.range.partition);
         let rows = ScanRange::Range { partition: self.range.partition, first: self.next, last: self.last };
         local.store.scan(
@@ -141,9 +144,10 @@ impl LeafComparison {
         reply: &CompareRangeReply,
     ) {
         self.through = ScanBound { hash: reply.through, key: reply.last_key.clone() };
+        self.deadline = Some(local.cx.now.monotonic + STALL_TIMEOUT_US);
         self.adapt_row_limit();
         // The peer may hold acknowledged writes that it cannot read and that this node lacks.
-        self.is_complete &= !reply.is_corrupt && !reply.lacks_space;
+        self.is_complete &= !reply.is_corrupt && !reply.has_omissions;
         let bytes = reply.objects.iter().map(|(_, stored)| stored.len() as u64).sum::<u64>();
         self.bytes += bytes;
         self.received_bytes += bytes;
@@ -207,7 +211,7 @@ impl LeafComparison {
             && self.merge(local, comparison_id, &key, &stored, self.merging > 0)
         {
             self.received.pop();
-            self.deadline = Some(local.cx.now.monotonic + RESPONSE_TIMEOUT_US);
+            self.deadline = Some(local.cx.now.monotonic + STALL_TIMEOUT_US);
         }
         self.received.is_empty() || self.merging > 0
     }
@@ -215,12 +219,13 @@ impl LeafComparison {
     /// Takes the local rows that the peer requested in a Merkle leaf comparison, except rows whose versions
     /// the peer's own objects already include, and rows that the peer has garbage-collected.
     ///
-    /// The rows count toward `merging` until the peer responds.
+    /// The rows count toward `merging` until they have an outcome.
     pub(super) fn take_requested(
         &mut self,
         local: &mut ShardContext<'_>,
+        comparison: u64,
         reply: &CompareRangeReply,
-    ) -> Vec<(HashedKey, OutgoingObject)> {
+    ) -> Vec<Row> {
         let mut requested = std::mem::take(&mut self.rows);
         requested.retain(|(hashed_key, ours)| {
             reply.missing_keys.contains(&hashed_key.key)
@@ -230,13 +235,12 @@ impl LeafComparison {
                 }
         });
         self.merging += requested.len();
-        let mut repairs = Vec::with_capacity(requested.len());
-        for (hashed_key, stored) in requested {
-            let object = OutgoingObject::from_row(&stored, local.cx.limits.small_layer_bytes());
-            self.bytes += object.size() as u64;
-            repairs.push((hashed_key, object));
-        }
-        repairs
+        let source = Source::Exchange { comparison };
+        let read_at = self.read_at;
+        requested
+            .into_iter()
+            .map(|(hashed_key, stored)| Row { source, hashed_key, stored, read_at })
+            .collect()
     }
 
     pub(super) fn merge(
@@ -297,18 +301,4 @@ fn includes(theirs: &MessageObject, ours: &StoredObject) -> bool {
     let mut merged = theirs.clone();
     merged.merge(&ours);
     merged == theirs
-}
-
-pub(super) fn send_repair(
-    local: &mut ShardContext<'_>,
-    to: NodeId,
-    hashed_key: &HashedKey,
-    object: MessageObject,
-) -> RequestId {
-    let ShardContext { cx, cluster, .. } = local;
-    let id = cx.next_request_id();
-    let header = request_header(cluster, hashed_key.partition);
-    let repair = Repair { header, key: hashed_key.key.clone(), position: ReplicaPosition::default(), object };
-    cx.send(to, id, RESPONSE_TIMEOUT_US, PeerMessage::Repair(repair));
-    id
 }

@@ -36,12 +36,11 @@ mod transfer;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use gramme_api::{Job, RecoveringPartition, ScanBound, leaf_bits};
+use gramme_api::{HashedKey, Job, RecoveringPartition, ScanBound, leaf_bits};
 use gramme_base::{ClusterVersion, debug_panic};
 use gramme_cluster::ClusterState;
 use gramme_gossip::MemberState;
 use gramme_object::IncomingObject;
-use gramme_quorum::ReplicaError;
 use gramme_ring::change::LayoutId;
 use gramme_ring::{NodeId, PartitionId};
 use gramme_shard::{ShardContext, ShardStore, request_header, through, to_replica_error};
@@ -52,21 +51,23 @@ use gramme_step::{
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{
     CompareRange, CompareRangeReply, DiskPressure, Drain, LeavesReply, PartitionLeaves, RangeDigest,
-    ReplicaStatus, RetireActorsReply, Roots, RootsReply, WriteReply,
+    ReplicaStatus, RetireActorsReply, Roots, RootsReply,
 };
 
 use catch_up::CatchUp;
 use full_sync::FullSync;
 use hot_leaves::ordinary_leaf_keys;
 use lag::LagTracker;
-use leaf::{LeafComparison, RESPONSE_TIMEOUT_US, compared_key, send_repair};
+use leaf::{LeafComparison, compared_key};
 use order::enqueue_differing;
 use partitions::PartitionTable;
 use pause::{NOTICE_INTERVAL_US, Pause, pause_limit_us, send_notice};
-use peer::{DigestKind, Exchange, PeerSchedule, RowRequest};
+use peer::{DigestKind, Exchange, PeerSchedule};
 use recovery::RecoveryProgress;
 use retirement::ActorRetirement;
 use transfer::{PartitionTransfers, is_new_owner};
+
+use crate::sender::{Outcome, Row, Superseded};
 
 /// The minimum interval between exchanges triggered by replica recovery or tombstone GC, in microseconds.
 const MIN_TRIGGER_INTERVAL_US: u64 = 5_000_000;
@@ -235,14 +236,14 @@ impl AntiEntropy {
         self.set_timer(local.cx);
     }
 
-    /// Aborts the anti-entropy exchanges that have timed out and starts those that are due.
+    /// Aborts the anti-entropy exchanges that have stalled and starts those that are due.
     pub fn on_timer(&mut self, local: &mut ShardContext<'_>) {
         self.timer = None;
         let now = local.cx.now.monotonic;
         for id in self.peers.keys().copied().collect::<Vec<_>>() {
             let Some(peer) = self.peers.get_mut(&id) else { continue };
             if peer.exchange.as_ref().and_then(Exchange::deadline).is_some_and(|deadline| deadline <= now) {
-                peer.time_out(local.cx, local.store);
+                peer.fail(local.cx, local.store);
             } else if peer.is_due(now) {
                 self.start_exchange(local, id);
             }
@@ -250,17 +251,8 @@ impl AntiEntropy {
         self.drive(local);
     }
 
-    /// Handles the undelivered request `id`. Aborts the exchange with the peer `to` if the request belongs to it.
-    pub fn on_failed(
-        &mut self,
-        local: &mut ShardContext<'_>,
-        to: NodeId,
-        id: RequestId,
-        failure: ReplicaError,
-    ) {
-        if self.catch_up.on_outcome(local, to, id, Some(failure), &[]) {
-            return self.drive_catch_up(local);
-        }
+    /// Handles the request `id`, which was not sent or is lost. Aborts the exchange with the peer `to` if it belongs to that.
+    pub fn on_failed(&mut self, local: &mut ShardContext<'_>, to: NodeId, id: RequestId) {
         let exchange = self.peers.get(&to).and_then(|peer| peer.exchange.as_ref());
         if exchange.is_some_and(|exchange| exchange.is_pending(id)) {
             self.fail(local, to);
@@ -274,6 +266,16 @@ impl AntiEntropy {
             peer.fail(local.cx, local.store);
         }
         self.set_timer(local.cx);
+    }
+
+    /// Returns the next row for the sender to `peer`. An exchange has few, and other work may be waiting for it.
+    pub(crate) fn next_row(&mut self, local: &mut ShardContext<'_>, peer: NodeId) -> Option<Row> {
+        let repair = self.exchange_with(peer).and_then(|exchange| exchange.repairs.pop_front());
+        let row = repair.or_else(|| self.catch_up.next_row(local, peer));
+        if self.catch_up.needs_page(peer) {
+            self.drive_catch_up(local);
+        }
+        row
     }
 
     // Catching up after an outage.
@@ -298,6 +300,22 @@ impl AntiEntropy {
         local.cx.charge(Job::AntiEntropy, costs.sum());
         self.catch_up.on_page(local.cx, peer, number, result);
         self.drive_catch_up(local);
+    }
+
+    /// Handles the outcome of a missed key of the catch-up `delivery`.
+    pub(crate) fn on_missed_key_outcome(
+        &mut self,
+        local: &mut ShardContext<'_>,
+        peer: NodeId,
+        delivery: u64,
+        hashed_key: &HashedKey,
+        outcome: &Outcome,
+    ) {
+        self.catch_up.on_outcome(local, peer, delivery, hashed_key, outcome);
+        // After a failure, the peer's next heartbeat continues the delivery.
+        if !matches!(outcome, Outcome::Failed) {
+            self.drive_catch_up(local);
+        }
     }
 
     /// Pauses the exchanges of `node`, which may be this one, unless a recovery or a transfer needs them.
@@ -579,7 +597,7 @@ impl AntiEntropy {
         number: u64,
         result: Result<ScanPage, LoadFailed>,
     ) {
-        let Some(Exchange { comparisons, row_requests, .. }) = self.exchange_with(peer) else { return };
+        let Some(Exchange { comparisons, page_requests, .. }) = self.exchange_with(peer) else { return };
         let Some(comparison) = comparisons.get_mut(&number) else { return };
         let Ok(page) = result else { return self.skip(local, peer, number) };
         comparison.scanned_through = through(&page, comparison.last);
@@ -589,11 +607,9 @@ impl AntiEntropy {
         comparison.rows = page.rows;
         let is_upgraded = local.cluster.map.layout().cluster_version() >= ClusterVersion::SECOND;
         let disk_pressure = local.pressure_for_repairs(comparison.range.partition);
-        let has_sizes =
-            disk_pressure != DiskPressure::Normal || is_upgraded && local.cluster.peers.is_low_on_space(peer);
+        let has_sizes = disk_pressure != DiskPressure::Normal
+            || is_upgraded && local.cluster.link(peer).is_low_on_space();
         let keys = comparison.rows.iter().filter_map(|row| compared_key(row, has_sizes)).collect();
-        let id = local.cx.next_request_id();
-        row_requests.insert(id, RowRequest::Compare { number });
         let range = CompareRange {
             header: request_header(local.cluster, comparison.range.partition),
             first: comparison.next,
@@ -602,8 +618,9 @@ impl AntiEntropy {
             last_key,
             keys,
             disk_pressure,
+            is_merged: is_upgraded,
         };
-        local.cx.send(peer, id, RESPONSE_TIMEOUT_US, PeerMessage::CompareRange(range));
+        page_requests.insert(local.cx.send_request(peer, PeerMessage::CompareRange(range)), number);
         // Charge now, because the rows have been read even if the peer never compares them.
         local.cx.charge(Job::AntiEntropy, Cost::of_bytes(bytes));
     }
@@ -618,10 +635,10 @@ impl AntiEntropy {
         reply: &CompareRangeReply,
     ) {
         let exchange = self.exchange_with(from).filter(|exchange| exchange.is_pending(id));
-        let Some(Exchange { comparisons, row_requests, partitions, .. }) = exchange else {
+        let Some(Exchange { comparisons, page_requests, repairs, partitions, .. }) = exchange else {
             return self.on_late_page(local, reply);
         };
-        let Some(RowRequest::Compare { number }) = row_requests.remove(&id) else { return };
+        let Some(number) = page_requests.remove(&id) else { return };
         let Some(comparison) = comparisons.get_mut(&number) else {
             return debug_panic!("a request has outlived its comparison");
         };
@@ -639,15 +656,12 @@ impl AntiEntropy {
         // A page costs the bytes read or the bytes transferred, whichever is more. The former are already charged.
         let compared = comparison.rows.iter().map(|(_, stored)| stored.len() as u64).sum::<u64>();
         comparison.on_reply(local, number, reply);
-        for (hashed_key, object) in comparison.take_requested(local, reply) {
-            let id = send_repair(local, from, &hashed_key, object.to_message());
-            row_requests.insert(id, RowRequest::Repair { number, hashed_key, object });
-        }
+        repairs.extend(comparison.take_requested(local, number, reply));
+        local.cx.wake_sender(from);
         let bytes = std::mem::take(&mut comparison.bytes);
-        comparison.deadline = Some(local.cx.now.monotonic + RESPONSE_TIMEOUT_US);
         local.cx.charge(Job::AntiEntropy, Cost::of_bytes(bytes.saturating_sub(compared)));
         local.cx.stats.anti_entropy_transferred_bytes += bytes;
-        if let Some(peer) = self.peers.get_mut(&from).filter(|_| reply.lacks_space) {
+        if let Some(peer) = self.peers.get_mut(&from).filter(|_| reply.has_omissions) {
             peer.on_repair_rejected(local.cx.now.monotonic);
         }
         self.advance(local, from, number);
@@ -664,77 +678,56 @@ impl AntiEntropy {
         }
     }
 
-    /// Handles a peer's reply to an anti-entropy repair, and drops the local versions that the peer reports
-    /// as superseded.
-    ///
-    /// Returns `true` if the reply belongs to an exchange or a catch-up.
-    pub fn on_write_reply(
+    /// Handles the outcome of a repair of the comparison `number`, which may have ended.
+    pub(crate) fn on_repair_outcome(
         &mut self,
         local: &mut ShardContext<'_>,
         from: NodeId,
-        id: RequestId,
-        reply: &WriteReply,
-    ) -> bool {
-        if self.catch_up.on_outcome(
-            local,
-            from,
-            id,
-            to_replica_error(reply.header.status),
-            &reply.missing_layers,
-        ) {
-            self.drive_catch_up(local);
-            return true;
-        }
-        let Some(Exchange { comparisons, row_requests, .. }) = self.exchange_with(from) else { return false };
-        let Some(RowRequest::Repair { number, hashed_key, object }) = row_requests.remove(&id) else {
-            return false;
-        };
-        let Some(comparison) = comparisons.get_mut(&number) else {
-            debug_panic!("a request has outlived its comparison");
-            return true;
-        };
-        local.observe_epoch(from, comparison.range.partition, reply.header.epoch);
-        if let Some(object) = object.with_layers(&reply.missing_layers) {
-            // The rate limit has counted the whole row when it was read.
-            local.cx.stats.anti_entropy_transferred_bytes += object.size() as u64;
-            comparison.deadline = Some(local.cx.now.monotonic + RESPONSE_TIMEOUT_US);
-            let id = send_repair(local, from, &hashed_key, object.to_message());
-            row_requests.insert(id, RowRequest::Repair { number, hashed_key, object });
-            return true;
-        }
-        let (is_accepted, is_final) = match to_replica_error(reply.header.status) {
-            // The peer stored the object, whether or not its replica is quorum-eligible.
-            None | Some(ReplicaError::Recovering | ReplicaError::Unverified) => (true, true),
-            // The peer will never accept the object.
-            Some(ReplicaError::Rejected | ReplicaError::TooLarge) => (false, true),
-            Some(_) => (false, false),
+        number: u64,
+        hashed_key: &HashedKey,
+        outcome: Outcome,
+    ) {
+        let Some(peer) = self.peers.get_mut(&from) else { return };
+        let comparison = peer.exchange.as_mut().and_then(|exchange| exchange.comparisons.get_mut(&number));
+        let Some(comparison) = comparison else { return };
+        let Superseded { dots, successors } = match outcome {
+            Outcome::Stored(superseded) => superseded,
+            Outcome::Rejected => return self.on_merged(local, from, number, false),
+            Outcome::Skipped | Outcome::NoSpace => {
+                peer.on_repair_rejected(local.cx.now.monotonic);
+                return self.on_merged(local, from, number, false);
+            }
+            Outcome::Failed => {
+                peer.on_repair_rejected(local.cx.now.monotonic);
+                return self.fail(local, from);
+            }
         };
         // The superseding version must be merged first. It may exist nowhere else, and the dropped versions
         // may have been acknowledged.
         let has_both =
-            reply.object.is_empty() || comparison.merge(local, number, &hashed_key.key, &reply.object, false);
-        comparison.bytes += reply.object.len() as u64;
-        if !is_final && let Some(peer) = self.peers.get_mut(&from) {
-            peer.on_repair_rejected(local.cx.now.monotonic);
-        }
+            successors.is_empty() || comparison.merge(local, number, &hashed_key.key, &successors, false);
+        comparison.bytes += successors.len() as u64;
         // The peer's version of a strict key replaces the local one, but only if that merge succeeds.
-        let is_replaced = hashed_key.key.is_strict() && !reply.object.is_empty();
-        let successors = match reply.object.is_empty() {
+        let is_replaced = hashed_key.key.is_strict() && !successors.is_empty();
+        let successors = match successors.is_empty() {
             true => Ok(Vec::new()),
-            false => IncomingObject::decode(reply.object.clone()).map(|theirs| theirs.dots()),
+            false => IncomingObject::decode(successors).map(|theirs| theirs.dots()),
         };
-        if is_accepted
-            && has_both
-            && !reply.superseded.is_empty()
+        if has_both
+            && !dots.is_empty()
             && !is_replaced
             && let Ok(successors) = successors
         {
-            let writer = WriteWaiter::Exchange(number, from);
-            local.store.drop_superseded(local.cx, &hashed_key, reply.superseded.clone(), successors, writer);
+            local.store.drop_superseded(
+                local.cx,
+                hashed_key,
+                dots,
+                successors,
+                WriteWaiter::Exchange(number, from),
+            );
         } else {
-            self.on_merged(local, from, number, is_accepted && has_both);
+            self.on_merged(local, from, number, has_both);
         }
-        true
     }
 
     /// Records that a row of a leaf comparison was merged or rejected, locally or on the peer.

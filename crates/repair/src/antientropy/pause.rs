@@ -25,8 +25,6 @@ const GRACE_US: u64 = 10_000_000;
 const LISTING_US_PER_KEY: u64 = 100;
 /// The number of keys that an exchange lists in one round trip. Each page needs one for its keys, and one for its repairs.
 const KEYS_PER_ROUND_TRIP: u64 = (MAX_COMPARISONS * SCAN_BATCH_ROWS / 2) as u64;
-/// The longest round trip that is attributed to distance instead of congestion, in microseconds.
-const MAX_ROUND_TRIP_US: u64 = 250_000;
 
 /// Estimates the time in which an exchange between healthy nodes lists this shard, in microseconds.
 ///
@@ -34,14 +32,14 @@ const MAX_ROUND_TRIP_US: u64 = 250_000;
 fn listing_us(local: &ShardContext<'_>, round_trip_us: u64) -> u64 {
     let (cx, counts) = (&*local.cx, local.store.counts());
     let bytes_per_ms = (cx.budget.throttle.max_rate() >> cx.shard_range.depth) / 1_000;
-    let us_per_key = LISTING_US_PER_KEY + round_trip_us.min(MAX_ROUND_TRIP_US) / KEYS_PER_ROUND_TRIP;
+    let us_per_key = LISTING_US_PER_KEY + round_trip_us / KEYS_PER_ROUND_TRIP;
     counts.keys * us_per_key + counts.object_bytes() / bytes_per_ms.max(1) * 1_000
 }
 
 /// Returns the limit for the total length of the pauses with one peer, in microseconds. Any connected peer may be the sender.
 pub(super) fn pause_limit_us(local: &ShardContext<'_>) -> u64 {
     let peers = local.cluster.peers.connected();
-    let round_trip_us = peers.into_iter().map(|node| local.cluster.clock.round_trip_us(node)).max();
+    let round_trip_us = peers.into_iter().map(|node| local.cluster.link(node).capped_round_trip_us()).max();
     GRACE_US + listing_us(local, round_trip_us.unwrap_or(0))
 }
 
@@ -68,7 +66,8 @@ impl Pace {
         self.behind_at <= now
     }
 
-    pub(super) fn advance(&mut self, local: &ShardContext<'_>, hash: KeyHash, round_trip_us: u64) {
+    pub(super) fn advance(&mut self, local: &ShardContext<'_>, hash: KeyHash, peer: NodeId) {
+        let round_trip_us = local.cluster.link(peer).capped_round_trip_us();
         let cx = &*local.cx;
         let Some(distance) = hash.0.checked_sub(self.position) else { return };
         let shard_bits = u64::BITS - u32::from(cx.shard_range.depth);

@@ -5,9 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use gramme_api::HashedKey;
 use gramme_base::{Backoff, TokenBucket, debug_panic};
-use gramme_object::OutgoingObject;
 use gramme_ring::{NodeId, PartitionId};
 use gramme_shard::{MAX_PARTITIONS_PER_REQUEST, MAX_REPLY_BYTES, ShardContext, ShardStore};
 use gramme_step::{Instant, RequestId, StepContext};
@@ -16,11 +14,12 @@ use gramme_wire::peer::{Leaves, PartitionSeenSet, RangeDigest};
 
 use super::full_sync::CompletedSync;
 use super::hot_leaves::HotLeaves;
-use super::leaf::{LeafComparison, LeafRange, RESPONSE_TIMEOUT_US};
+use super::leaf::{LeafComparison, LeafRange};
 use super::order::is_almost_complete;
 use super::partitions::{PartitionTable, Purpose};
 use super::pause::Pause;
 use super::reports::ReportPoll;
+use crate::sender::Row;
 
 /// The interval until the next anti-entropy exchange after one that repaired something, in microseconds.
 const MIN_BACKOFF_US: u64 = 1_000_000;
@@ -29,8 +28,6 @@ const MIN_BACKOFF_US: u64 = 1_000_000;
 const URGENT_DELAY_US: u64 = 200_000;
 /// The interval after an anti-entropy exchange that failed or repaired nothing, in microseconds.
 const BACKOFF_US: Backoff<u64> = Backoff::new(2 * MIN_BACKOFF_US, 60_000_000);
-/// The maximum time that is added to the timeouts of an exchange, in microseconds.
-const MAX_EXTENSION_US: u64 = 15 * RESPONSE_TIMEOUT_US;
 
 /// The maximum number of ranges of Merkle leaves that one anti-entropy exchange compares concurrently.
 pub(super) const MAX_COMPARISONS: usize = 4;
@@ -52,8 +49,6 @@ pub(super) struct PeerSchedule {
     /// Whether this node must run its own anti-entropy exchange, instead of relying on the peer's.
     is_needed: bool,
     has_failed: bool,
-    /// The value of [`Exchange::extension_us`] for the next exchange.
-    extension_us: u64,
     /// The latest time at which the peer was suspected of missing data, or `None` if an anti-entropy exchange
     /// has covered it since.
     stale_since: Option<Instant>,
@@ -78,7 +73,6 @@ pub(super) struct PeerSchedule {
 #[derive(Debug)]
 pub(super) struct DigestRequest {
     id: RequestId,
-    deadline: Instant,
     kind: DigestKind,
 }
 
@@ -88,21 +82,10 @@ pub(super) enum DigestKind {
     Leaves(Vec<PartitionId>),
 }
 
-/// An in-flight request of the leaf comparison with the ID `number`.
-#[derive(Debug)]
-pub(super) enum RowRequest {
-    /// The keys of one page, for the peer to compare.
-    Compare { number: u64 },
-    /// A row that the peer lacks.
-    Repair { number: u64, hashed_key: HashedKey, object: OutgoingObject },
-}
-
 /// An anti-entropy exchange that this node initiated.
 #[derive(Debug, Default)]
 pub(super) struct Exchange {
     pub(super) started_at: Instant,
-    /// The time that is added to each timeout, because earlier pages have timed out, in microseconds.
-    pub(super) extension_us: u64,
     pub(super) partitions: PartitionTable,
     /// The Merkle leaves that differ from the peer's in this anti-entropy exchange and whose keys have not
     /// been compared yet.
@@ -110,7 +93,10 @@ pub(super) struct Exchange {
     pub(super) digest_request: Option<DigestRequest>,
     /// The in-progress leaf comparisons, by ID.
     pub(super) comparisons: BTreeMap<u64, LeafComparison>,
-    pub(super) row_requests: BTreeMap<RequestId, RowRequest>,
+    /// The comparison of each page of keys that the peer has not answered, by request ID.
+    pub(super) page_requests: BTreeMap<RequestId, u64>,
+    /// The rows that the peer lacks, and that the sender has not taken yet.
+    pub(super) repairs: VecDeque<Row>,
     pub(super) digests: LeafDigests,
     /// The number of keys that this anti-entropy exchange has repaired.
     pub(super) keys: u64,
@@ -130,7 +116,6 @@ impl PeerSchedule {
             backoff: BACKOFF_US,
             is_needed: false,
             has_failed: false,
-            extension_us: 0,
             stale_since: Some(now),
             exchange: None,
             previous_digests: BTreeMap::new(),
@@ -209,7 +194,7 @@ impl PeerSchedule {
     pub(super) fn start(&mut self, exchange: Exchange) {
         self.hot_leaves.start_exchange(exchange.started_at);
         self.is_needed = false;
-        self.exchange = Some(Exchange { extension_us: self.extension_us, ..exchange });
+        self.exchange = Some(exchange);
     }
 
     /// Finishes a completed anti-entropy exchange and schedules the next one, backing off if nothing was
@@ -220,7 +205,6 @@ impl PeerSchedule {
         };
         self.has_failed = false;
         self.pause.on_exchange_completed();
-        self.extension_us = 0;
         if is_partial {
             let delay = if received_bytes >= MAX_RECEIVED_BYTES { 0 } else { URGENT_DELAY_US };
             self.is_needed = true;
@@ -234,17 +218,6 @@ impl PeerSchedule {
         }
         self.backoff = BACKOFF_US;
         self.next_exchange_at = now + MIN_BACKOFF_US;
-    }
-
-    /// Aborts the current exchange because its deadline has passed.
-    ///
-    /// A narrow link may need longer for the pages than their timeout, and then no exchange would
-    /// complete. The next exchange therefore has one page in flight, and waits twice as long for it.
-    pub(super) fn time_out(&mut self, cx: &mut StepContext, store: &mut ShardStore) {
-        if self.exchange.as_ref().is_some_and(|exchange| !exchange.row_requests.is_empty()) {
-            self.extension_us = MAX_EXTENSION_US.min(2 * self.extension_us + RESPONSE_TIMEOUT_US);
-        }
-        self.fail(cx, store);
     }
 
     /// Aborts the current anti-entropy exchange with the peer and schedules a retry with exponential backoff.
@@ -330,11 +303,9 @@ impl PeerSchedule {
 }
 
 impl Exchange {
-    /// Returns the earliest deadline among the exchange's in-flight requests.
+    /// Returns the earliest deadline among the exchange's pages.
     pub(super) fn deadline(&self) -> Option<Instant> {
-        let pending = self.digest_request.iter().map(|request| request.deadline);
-        let pages = self.comparisons.values().filter_map(|comparison| comparison.deadline);
-        pending.chain(pages).min().map(|deadline| deadline + self.extension_us)
+        self.comparisons.values().filter_map(|comparison| comparison.deadline).min()
     }
 
     /// Returns `true` if the next step is to request the Merkle leaves of more partitions.
@@ -358,9 +329,8 @@ impl Exchange {
     }
 
     fn has_page_to_start(&self) -> bool {
-        let limit = if self.extension_us == 0 { MAX_COMPARISONS } else { 1 };
         self.comparisons.values().any(|comparison| comparison.deadline.is_none())
-            || !self.leaves.is_empty() && self.comparisons.len() < limit
+            || !self.leaves.is_empty() && self.comparisons.len() < MAX_COMPARISONS
     }
 
     /// Continues waiting comparisons and then starts new ones, as far as the rate and concurrency limits allow.
@@ -462,10 +432,7 @@ impl Exchange {
         message: PeerMessage,
     ) {
         debug_assert!(self.digest_request.is_none(), "a request for digests is already in flight");
-        let id = cx.next_request_id();
-        self.digest_request =
-            Some(DigestRequest { id, deadline: cx.now.monotonic + RESPONSE_TIMEOUT_US, kind });
-        cx.send(peer, id, RESPONSE_TIMEOUT_US, message);
+        self.digest_request = Some(DigestRequest { id: cx.send_request(peer, message), kind });
     }
 
     /// Ends the request `id` for Merkle roots. Returns `false` if no such request is in flight.
@@ -487,7 +454,7 @@ impl Exchange {
     /// Returns `true` if `id` is an in-flight request of this exchange.
     pub(super) fn is_pending(&self, id: RequestId) -> bool {
         self.digest_request.as_ref().is_some_and(|request| request.id == id)
-            || self.row_requests.contains_key(&id)
+            || self.page_requests.contains_key(&id)
     }
 
     pub(super) fn is_complete(&self) -> bool {

@@ -17,11 +17,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use gramme_base::planted;
 use gramme_ring::{NodeId, PartitionId};
 use gramme_shard::{OwnerReport, ShardContext};
-use gramme_step::{Instant, RequestId};
+use gramme_step::{Instant, RESPONSE_TIMEOUT_US, RequestId};
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{Roots, RootsReply};
 
-use super::leaf::RESPONSE_TIMEOUT_US;
 use super::transfer::is_new_owner;
 use super::{MAX_FULL_SYNCS_PER_EXCHANGE, combined_digest};
 

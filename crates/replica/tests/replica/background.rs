@@ -229,7 +229,7 @@ fn status_sums_shares_of_all_shards_and_omits_idle_jobs() {
 }
 
 /// Returns the reply of a peer that has rows in one leaf of `partition`, and sends one of them.
-fn reply_with_row(partition: PartitionId, lacks_space: bool, message: &PeerMessage) -> Option<PeerMessage> {
+fn reply_with_row(partition: PartitionId, has_omissions: bool, message: &PeerMessage) -> Option<PeerMessage> {
     let digest = RangeDigest { count: 2, sum: 5 };
     Some(match message {
         PeerMessage::Roots(request) => {
@@ -251,7 +251,7 @@ fn reply_with_row(partition: PartitionId, lacks_space: bool, message: &PeerMessa
             through: range.last,
             last_key: None,
             is_corrupt: false,
-            lacks_space,
+            has_omissions,
         }),
         _ => return None,
     })
@@ -260,12 +260,12 @@ fn reply_with_row(partition: PartitionId, lacks_space: bool, message: &PeerMessa
 /// A recovery ends when its full syncs are complete. The omitted rows may be acknowledged writes.
 #[test]
 fn full_sync_that_omits_rows_for_lack_of_space_is_incomplete() {
-    for lacks_space in [false, true] {
+    for has_omissions in [false, true] {
         let mut harness = recovering_harness();
         let partition = harness.partition();
-        harness.drive(60 * SECOND, |_, _, message| reply_with_row(partition, lacks_space, message));
+        harness.drive(60 * SECOND, |_, _, message| reply_with_row(partition, has_omissions, message));
         assert!(harness.objects.contains_key(&key()), "the rows that were sent are stored");
-        assert_eq!(harness.replica.stats().partitions_recovering, u64::from(lacks_space));
+        assert_eq!(harness.replica.stats().partitions_recovering, u64::from(has_omissions));
         harness.drive(600 * SECOND, |_, _, message| reply_with_row(partition, false, message));
         assert_eq!(harness.replica.stats().partitions_recovering, 0, "a later sync omits nothing");
     }

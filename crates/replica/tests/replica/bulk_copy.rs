@@ -69,7 +69,7 @@ fn reply_with(rows: &BTreeMap<PartitionId, Row>, message: &PeerMessage) -> Optio
             let mut header = header(ReplicaStatus::DoneSynced);
             header.disk_id = 0;
             PeerMessage::CompareRangeReply(CompareRangeReply {
-                lacks_space: false,
+                has_omissions: false,
                 header,
                 objects: range
                     .keys
@@ -301,6 +301,7 @@ pub(crate) fn compare_with(harness: &mut Harness, key: &Key, dot: Dot) -> Compar
     let header = harness.header_for(key);
     let keys = vec![ComparedKey { data_size: 0, key: key.clone(), digest: 1, context }];
     let range = CompareRange {
+        is_merged: false,
         disk_pressure: gramme_wire::peer::DiskPressure::Normal,
         header,
         first: hash,

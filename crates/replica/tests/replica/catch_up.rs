@@ -10,7 +10,7 @@ use gramme_ring::NodeId;
 use gramme_step::{Input, Limits, RequestId, ScanPage, StoredState};
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{
-    CatchingUp, Drain, Heartbeat, LatencyReport, Repair, ReplicaStatus, RequestHeader, StrictReply,
+    CatchingUp, Drain, LatencyReport, Repair, ReplicaStatus, RequestHeader, StrictReply,
 };
 
 use crate::harness::*;
@@ -204,52 +204,33 @@ fn only_error_that_affects_whole_owner_ends_delivery() {
 }
 
 #[test]
-fn rows_are_sent_again_if_replies_are_lost() {
+fn rows_wait_until_returning_owner_can_reply() {
     let mut harness = with_missed_writes(LIMITS);
+    harness.held_barriers = Some(Vec::new());
     reconnect(&mut harness);
-    harness.sent.clear();
-    // The reply to the probe lets the unsent rows through.
-    for rows in [1 + KEYS - WINDOW, WINDOW] {
-        wait_while_alive(&mut harness, 1);
-        assert_eq!(answer_repairs(&mut harness, ReplicaStatus::DoneSynced).len(), rows);
-    }
-}
-
-#[test]
-fn rejected_probe_reveals_lost_rows() {
-    let mut harness = with_missed_writes(LIMITS);
-    reconnect(&mut harness);
-    harness.sent.clear();
+    harness.held_barriers = None;
+    assert!(recipients(&harness, "Repair").is_empty());
     wait_while_alive(&mut harness, 1);
-    assert_eq!(answer_repairs(&mut harness, ReplicaStatus::NotOwner).len(), 1);
-    wait_while_alive(&mut harness, 1);
-    assert!(recipients(&harness, "Repair").len() >= WINDOW / 2);
+    assert_eq!(answer_repairs(&mut harness, ReplicaStatus::DoneSynced).len(), KEYS);
 }
 
 #[test]
-fn second_long_silence_is_probed_too() {
+fn rows_on_interrupted_connection_are_not_repeated_until_they_have_left_the_link() {
     let mut harness = with_missed_writes(LIMITS);
-    for number in KEYS..12 * KEYS {
-        harness.step(Input::PeerDown(C));
-        write(&mut harness, ClientPut { key: numbered(number), ..client_put("v") });
-    }
     reconnect(&mut harness);
-    // After the last window, only rows that were read since the silence are in flight.
-    for silence in [0, 9, 0, 0, 0] {
-        wait_while_alive(&mut harness, silence);
-        for (_, id, message) in std::mem::take(&mut harness.sent) {
-            if message.name() == "Repair" {
-                harness.acknowledge(C, id, ReplicaStatus::DoneSynced);
-            }
-        }
-    }
     harness.sent.clear();
-    wait_while_alive(&mut harness, 9);
-    assert_eq!(recipients(&harness, "Repair"), [C]);
+    harness.held_barriers = Some(Vec::new());
+    for _ in 0..3 {
+        reconnect(&mut harness);
+        wait_while_alive(&mut harness, 2);
+    }
+    assert!(recipients(&harness, "Repair").is_empty());
+    harness.release_barriers();
+    assert_eq!(answer_repairs(&mut harness, ReplicaStatus::DoneSynced).len(), KEYS);
 }
 
 #[test]
-fn slow_replies_count_as_progress_and_cause_few_copies() {
+fn slow_replies_count_as_progress_and_cause_no_copies() {
     let mut harness = with_missed_writes(LIMITS);
     reconnect(&mut harness);
     let repairs = harness.sent.iter().filter(|(.., message)| message.name() == "Repair");
@@ -262,7 +243,7 @@ fn slow_replies_count_as_progress_and_cause_few_copies() {
         PeerMessage::Repair(repair) => Some(&repair.key),
         _ => None,
     });
-    assert_eq!(keys.clone().count(), BTreeSet::from_iter(keys).len() + 2, "each row once, and two probes");
+    assert_eq!(keys.clone().count(), BTreeSet::from_iter(keys).len());
 }
 
 #[test]
@@ -284,14 +265,12 @@ fn write_that_fails_during_delivery_is_delivered() {
     assert!(answer_repairs(&mut harness, ReplicaStatus::DoneSynced).contains_key(&key()));
 }
 
-/// Delivers a heartbeat from C with a round trip of `micros`.
+/// Delivers so many heartbeats from C with a round trip of `micros` that the earlier ones no longer count.
 fn set_round_trip(harness: &mut Harness, micros: u64) {
-    let echo = Some(harness.echo());
     harness.now += micros;
-    // C's clock jumps, so that the earlier heartbeats no longer count.
-    let wall_clock_us = WALL_CLOCK_US + harness.now + SECOND / 2;
-    let heartbeat = Box::new(Heartbeat { echo, wall_clock_us, ..default_heartbeat() });
-    harness.step(Input::Message { from: C, id: RequestId(1), message: PeerMessage::Heartbeat(heartbeat) });
+    for _ in 0..3 {
+        harness.heartbeat_with_round_trip(C, micros);
+    }
 }
 
 #[test]
@@ -363,8 +342,8 @@ fn delivery_yields_to_exchanges_only_if_it_is_slower_than_listing() {
         let mut harness = with_missed_writes(LIMITS);
         miss_more_writes(&mut harness, "v");
         reconnect(&mut harness);
-        for _ in 0..rounds {
-            let id = harness.last_id("Repair");
+        let repairs = harness.sent.iter().filter(|(.., message)| message.name() == "Repair");
+        for id in repairs.map(|(_, id, _)| *id).take(rounds).collect::<Vec<_>>() {
             harness.sent.clear();
             harness.acknowledge(C, id, ReplicaStatus::DoneSynced);
             wait_while_alive(&mut harness, 1);

@@ -67,7 +67,7 @@ pub(crate) fn request_page_of(harness: &mut Harness, mut objects: Vec<(Key, Byte
 
     objects.sort_by_key(|(key, _)| PARTITIONER.hash(key.partition_key()));
     let reply = CompareRangeReply {
-        lacks_space: false,
+        has_omissions: false,
         header: header(ReplicaStatus::DoneSynced),
         objects: message_rows(objects),
         missing_keys: Vec::new(),

@@ -90,7 +90,7 @@ impl Harness {
                 let is_read = at.is_none_or(|at| !(range.first..=range.last).contains(&at));
                 let keys = range.keys.iter().map(|row| row.key.clone());
                 PeerMessage::CompareRangeReply(CompareRangeReply {
-                    lacks_space: false,
+                    has_omissions: false,
                     last_key: None,
                     header: header(if is_read {
                         ReplicaStatus::DoneSynced
@@ -191,8 +191,8 @@ fn exchange_times_out_and_ignores_late_replies() {
     let mut harness = harness(3);
     harness.step(Input::PeerUp(B));
     let (_, id) = harness.wait_for_exchange();
-    // A 10-second timeout, plus the backoff after a failure.
-    assert_eq!(harness.wait_for_exchange().0, 12);
+    // The second until the first barrier, a 10-second timeout, and the backoff after a failure.
+    assert_eq!(harness.wait_for_exchange().0, 13);
     let partition = harness.partition();
     harness.reply_exchange(id, vec![(partition, DIFFERENT_DIGEST)]);
     assert!(harness.sent.is_empty(), "{:?}", harness.sent);
@@ -414,6 +414,7 @@ fn invalid_hash_range_is_rejected() {
     for (first, last) in [(at, at - 1), (0, u64::MAX), (u64::MAX, 0)] {
         harness.sent.clear();
         let range = CompareRange {
+            is_merged: false,
             disk_pressure: gramme_wire::peer::DiskPressure::Normal,
             after: None,
             last_key: None,
@@ -431,6 +432,7 @@ fn invalid_hash_range_is_rejected() {
         );
     }
     let range = CompareRange {
+        is_merged: false,
         disk_pressure: gramme_wire::peer::DiskPressure::Normal,
         after: None,
         last_key: None,

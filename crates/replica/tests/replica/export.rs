@@ -45,7 +45,7 @@ impl Harness {
         let id = self.last_id("CompareRange");
         let missing_keys = Vec::new();
         let reply = CompareRangeReply {
-            lacks_space: false,
+            has_omissions: false,
             last_key: None,
             header,
             objects: message_rows(objects),

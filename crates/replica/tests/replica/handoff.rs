@@ -15,7 +15,7 @@ use crate::peers::SECOND;
 
 impl Harness {
     /// Stores hints under `count` keys, all for the same owner, and returns that owner.
-    fn store_hints_for_one_owner(&mut self, count: usize, value: &str) -> NodeId {
+    pub(crate) fn store_hints_for_one_owner(&mut self, count: usize, value: &str) -> NodeId {
         let all = (0..).map(|number| Key::new("default", "b", format!("{number}")).expect("valid parts"));
         let owner = self.owners_of(&self.foreign_key())[0];
         let is_for_owner = |key: &Key| {
@@ -49,13 +49,15 @@ fn handoff_bounds_hints_in_flight() {
     harness.advance(2 * SECOND);
     harness.step(Input::PeerUp(owner));
     let mut in_flight = harness.take_sent_hints();
-    assert_eq!(in_flight.len(), 32);
+    assert_eq!(in_flight.len(), 64);
     // The remaining hints are delivered even though the owner is slow and suspect.
     harness.step(Input::PeerSuspect(owner));
     while let Some((_, id, _)) = in_flight.pop() {
         harness.reply_to_hint(owner, id, ReplicaStatus::DoneSynced);
         in_flight.extend(harness.take_sent_hints());
-        assert!(in_flight.len() <= 32);
+        // Only the first reply was as fast as the fastest.
+        assert!(in_flight.len() <= 65);
+        harness.now += 3_000;
     }
     harness.commit_all();
     assert_eq!((harness.hints.len(), harness.replica.stats().hints_delivered), (0, 150));
@@ -136,20 +138,20 @@ fn failing_hints_do_not_block_other_hints() {
 }
 
 #[test]
-fn handoff_times_out_and_late_reply_deletes_no_hint() {
+fn lost_hints_fail_and_late_reply_deletes_no_hint() {
     let mut harness = harness(8);
     let owner = harness.store_hints_for_one_owner(3, "x");
     harness.step(Input::PeerUp(owner));
     let late = harness.take_sent_hints();
     assert_eq!(late.len(), 3);
-    harness.advance(10 * SECOND);
+    harness.advance(11 * SECOND);
     harness.reply_to_hint(owner, late[0].1, ReplicaStatus::DoneSynced);
     harness.commit_all();
     assert_eq!((harness.hints.len(), harness.replica.stats().hint_delivery_failures), (3, 3));
 }
 
 #[test]
-fn narrow_link_carries_few_hints_twice() {
+fn narrow_link_carries_no_hint_twice() {
     const HINTS: usize = 12;
     let limits = Limits { hint_bytes: 64 << 20, staged_bytes: 64 << 20, ..LIMITS };
     let mut harness = start_harness(8, StoredState::default(), limits);
@@ -157,7 +159,8 @@ fn narrow_link_carries_few_hints_twice() {
     let owner = harness.store_hints_for_one_owner(HINTS, &"x".repeat(900_000));
     assert_eq!(harness.hints.len(), HINTS);
     let mut link = VecDeque::new();
-    for _ in 0..HINTS + 4 {
+    harness.held_barriers = Some(Vec::new());
+    for _ in 0..HINTS {
         // A hint takes 20 seconds.
         for _ in 0..80 {
             harness.step(Input::PeerUp(owner));
@@ -169,7 +172,7 @@ fn narrow_link_carries_few_hints_twice() {
         }
         harness.commit_all();
     }
-    assert_eq!(harness.hints.len(), 0);
+    assert_eq!((harness.hints.len(), link.len()), (0, 0));
 }
 
 #[test]
@@ -180,7 +183,7 @@ fn window_doubles_while_acknowledgments_are_prompt() {
         Limits { hint_bytes: 64 << 20, staged_bytes: 64 << 20, ..LIMITS },
     );
     harness.verify_startup();
-    let owner = harness.store_hints_for_one_owner(7, &"x".repeat(70_000));
+    let owner = harness.store_hints_for_one_owner(7, &"x".repeat(300_000));
     harness.advance(2 * SECOND);
     harness.sent.clear();
     harness.step(Input::PeerUp(owner));

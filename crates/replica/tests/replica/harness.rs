@@ -20,8 +20,8 @@ use gramme_vclock::{Context, Dot};
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{
     ClockEcho, Coordination, CoordinationState, CoordinationVersion, DiskPressure, Durability,
-    HandoffWatermark, Heartbeat, LogPosition, NewLayout, Phase, ReadExtras, Repair, ReplicaStatus,
-    ReplyHeader, RequestHeader, SignedPosition, Timeline, Write, WriteReply,
+    HandoffWatermark, Heartbeat, LeavesReply, LogPosition, NewLayout, Phase, ReadExtras, Repair,
+    ReplicaStatus, ReplyHeader, RequestHeader, SignedPosition, Timeline, Write, WriteReply,
 };
 
 pub(crate) const LOCAL_ID: NodeId = NodeId(1);
@@ -91,6 +91,8 @@ pub(crate) struct Harness {
     pub(crate) silent_peers: Vec<NodeId>,
     /// The number of coordination messages that peers have sent.
     pub(crate) peer_sequence: u64,
+    /// The replies to barriers that have not been delivered, while the test holds them back like a narrow link.
+    pub(crate) held_barriers: Option<Vec<Input>>,
 }
 
 pub(crate) const LIMITS: Limits = Limits {
@@ -275,6 +277,7 @@ pub(crate) fn start_with_config(config: Config, recovered: StoredState) -> Harne
         announced: std::collections::BTreeMap::new(),
         silent_peers: Vec::new(),
         peer_sequence: 0,
+        held_barriers: None,
     };
     harness.apply_effects(effects);
     harness.commit_all();
@@ -404,6 +407,7 @@ impl Harness {
         // Other effects step the replica again, and the timers of those later steps must prevail.
         effects.sort_by_key(|effect| !matches!(effect, Effect::SetTimer(_)));
         let mut informed = Vec::new();
+        let mut barriers = Vec::new();
         for effect in effects {
             match effect {
                 // Gossip has its own tests, and the simulator covers probes.
@@ -417,6 +421,14 @@ impl Harness {
                 Effect::Send { to, message: PeerMessage::Coordination(message), .. } => {
                     self.announced.insert(to, *message);
                     informed.push(to);
+                }
+                Effect::Send { to, id, message, .. } if message == PeerMessage::barrier() => {
+                    let message = PeerMessage::LeavesReply(LeavesReply { leaves: Vec::new() });
+                    self.held_barriers.as_mut().unwrap_or(&mut barriers).push(Input::Message {
+                        from: to,
+                        id,
+                        message,
+                    });
                 }
                 Effect::Send { to, id, message, .. } => self.sent.push((to, id, message)),
                 Effect::Reply { request_id, response } => self.replies.push((request_id, response)),
@@ -455,6 +467,16 @@ impl Harness {
         informed.retain(|peer| !self.silent_peers.contains(peer));
         for peer in informed {
             self.receive_state(peer);
+        }
+        for reply in barriers {
+            self.step(reply);
+        }
+    }
+
+    /// Delivers the replies to the held barriers, and holds no further ones.
+    pub(crate) fn release_barriers(&mut self) {
+        for reply in self.held_barriers.take().unwrap_or_default() {
+            self.step(reply);
         }
     }
 

@@ -202,6 +202,7 @@ fn hint_is_deleted_only_after_owner_syncs_it() {
         harness.commit_all();
         assert_eq!(harness.hint_backlog(owner).0, 1, "{status:?}");
         harness.step(Input::PeerUp(owner));
+        harness.advance(crate::peers::SECOND / 2);
         id = harness.take_sent_hints()[0].1;
     }
     harness.reply_to_hint(owner, id, ReplicaStatus::DoneSynced);
@@ -573,7 +574,7 @@ fn hint_rejected_as_stale_is_resent_at_new_epoch() {
     );
     let later = harness.layout_with_rotated_owners(harness.partition_of(&key));
     harness.receive_layout(owner, later);
-    harness.step(Input::PeerUp(owner));
+    harness.advance(crate::peers::SECOND / 2);
     let epochs = harness.sent.iter().filter_map(|(.., message)| match message {
         PeerMessage::Hint(hint) => Some(hint.header.epoch),
         _ => None,

@@ -294,7 +294,7 @@ fn full_sync_aborts_when_partition_is_dropped() {
                     return None;
                 }
                 PeerMessage::CompareRangeReply(CompareRangeReply {
-                    lacks_space: false,
+                    has_omissions: false,
                     last_key: None,
                     header: header(ReplicaStatus::DoneSynced),
                     objects: vec![(key(), value(first).encode().into())],
@@ -350,7 +350,7 @@ fn full_sync_aborts_when_partition_is_dropped() {
     apply_change(&mut harness, PartitionChange::Start(vec![LOCAL_ID, NodeId(2), NodeId(3)]));
     let (from, id, through) = stuck;
     let reply = PeerMessage::CompareRangeReply(CompareRangeReply {
-        lacks_space: false,
+        has_omissions: false,
         last_key: None,
         header: header(ReplicaStatus::DoneSynced),
         objects: vec![(late_key.clone(), value(second).encode().into())],
@@ -751,7 +751,7 @@ fn transfer_from_b(
                 PeerMessage::LeavesReply(LeavesReply { leaves })
             }
             PeerMessage::CompareRange(request) => PeerMessage::CompareRangeReply(CompareRangeReply {
-                lacks_space: false,
+                has_omissions: false,
                 last_key: None,
                 header: header(range()?),
                 objects: Vec::new(),

@@ -187,8 +187,16 @@ fn compare(harness: &mut Harness, disk_pressure: DiskPressure, data_size: Option
     let row = |data_size| ComparedKey { key: key(), digest: 1, context: Context::new(), data_size };
     let keys = Vec::from_iter(data_size.map(row));
     let header = harness.header();
-    let range =
-        CompareRange { header, first: hash, last: hash, after: None, last_key: None, keys, disk_pressure };
+    let range = CompareRange {
+        header,
+        first: hash,
+        last: hash,
+        after: None,
+        last_key: None,
+        keys,
+        disk_pressure,
+        is_merged: false,
+    };
     harness.step(Input::Message { from: B, id: RequestId(5), message: PeerMessage::CompareRange(range) });
     let Some((.., PeerMessage::CompareRangeReply(reply))) = harness.sent.pop() else { panic!("no reply") };
     reply
@@ -199,7 +207,7 @@ fn full_node_omits_nothing_from_comparison_before_upgrade() {
     let mut harness = harness(3);
     harness.step(Input::DiskPressure(DiskPressure::Full));
     let reply = compare(&mut harness, DiskPressure::Normal, Some(0));
-    assert!(reply.missing_keys.len() == 1 && !reply.lacks_space);
+    assert!(reply.missing_keys.len() == 1 && !reply.has_omissions);
 }
 
 #[test]
@@ -219,7 +227,7 @@ fn comparison_omits_rows_that_their_recipient_would_reject() {
     ] {
         let reply = compare(&mut harness, pressure, their_size);
         assert_eq!(
-            (reply.objects.len() == 1, reply.lacks_space),
+            (reply.objects.len() == 1, reply.has_omissions),
             (is_sent, !is_sent),
             "{pressure:?}, {their_size:?}"
         );
@@ -228,7 +236,7 @@ fn comparison_omits_rows_that_their_recipient_would_reject() {
     for (their_size, is_requested) in [(0, true), (1_000, true), (2_000, false)] {
         let reply = compare(&mut harness, DiskPressure::Normal, Some(their_size));
         assert_eq!(
-            (reply.missing_keys.len() == 1, reply.lacks_space),
+            (reply.missing_keys.len() == 1, reply.has_omissions),
             (is_requested, !is_requested),
             "{their_size}"
         );

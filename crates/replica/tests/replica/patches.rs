@@ -267,8 +267,7 @@ fn coordinator_folds_concurrent_bases() {
 
 #[test]
 fn writes_wait_for_one_whole_state() {
-    // C either replies to the whole state, or lets it time out.
-    for reply in [Some(ReplicaStatus::DoneSynced), Some(ReplicaStatus::Overloaded), None] {
+    for reply in [ReplicaStatus::DoneSynced, ReplicaStatus::Overloaded] {
         let mut harness = owner_with(&Remote::base(&[]));
         let ids = ["a", "b", "c"].map(|name| write_without_c(&mut harness, set(name)).0);
         // The network duplicates each reply.
@@ -277,12 +276,7 @@ fn writes_wait_for_one_whole_state() {
         }
         assert_eq!(take_writes_to_c(&mut harness), [(ids[0], true)]);
 
-        if let Some(status) = reply {
-            harness.acknowledge(C, ids[0], status);
-        } else {
-            harness.now = PAUSE_US + u64::from(TIMEOUT_MS) * 1_000;
-            harness.step(Input::Timer);
-        }
+        harness.acknowledge(C, ids[0], reply);
         assert_eq!(take_writes_to_c(&mut harness), [(ids[1], false), (ids[2], false)], "{reply:?}");
 
         // If C still lacks the base, the next write supplies it.
@@ -294,7 +288,22 @@ fn writes_wait_for_one_whole_state() {
 }
 
 #[test]
-fn restarted_write_does_not_wait_for_dropped_put() {
+fn base_without_reply_is_sent_again_only_after_it_has_left_the_link() {
+    let mut harness = owner_with(&Remote::base(&[]));
+    harness.held_barriers = Some(Vec::new());
+    for (name, is_released, has_base) in [("a", false, true), ("b", false, false), ("c", true, true)] {
+        harness.now += 1_000_000;
+        let (id, _) = write_without_c(&mut harness, set(name));
+        if is_released {
+            harness.release_barriers();
+        }
+        harness.request_layers(C, id, &[BASE]);
+        assert_eq!(take_writes_to_c(&mut harness).contains(&(id, true)), has_base, "{name}");
+    }
+}
+
+#[test]
+fn write_waits_for_layers_of_put_that_has_ended() {
     let mut harness = owner_with(&Remote::base(&[]));
     let (sender, _) = write_without_c(&mut harness, set("a"));
     let (waiting, _) = start(&mut harness, set("b"));
@@ -306,6 +315,10 @@ fn restarted_write_does_not_wait_for_dropped_put() {
     harness.receive_layout(B, rotated);
     harness.commit_all();
     let [(restarted, false)] = take_writes_to_c(&mut harness)[..] else { panic!("expected one patch") };
+    harness.request_layers(C, restarted, &[BASE]);
+    assert!(take_writes_to_c(&mut harness).is_empty());
+    harness.acknowledge(C, sender, ReplicaStatus::StaleEpoch);
+    assert_eq!(take_writes_to_c(&mut harness), [(restarted, false)]);
     harness.request_layers(C, restarted, &[BASE]);
     assert_eq!(take_writes_to_c(&mut harness), [(restarted, true)]);
 }
@@ -380,7 +393,12 @@ fn low_disk_of_other_owner_does_not_prevent_patches() {
     let mut harness = owner_with(&Remote::base(&[]).patch(2, set("a")));
     for (disk_pressure, name) in [(DiskPressure::Low, "b"), (DiskPressure::Normal, "c")] {
         harness.heartbeat_from(C, Heartbeat { disk_pressure, ..default_heartbeat() });
-        write_without_c(&mut harness, set(name));
+        harness.now += PAUSE_US;
+        harness.step(Input::Timer);
+        harness.put(harness.now, commands(vec![set(name)]));
+        harness.commit_all();
+        let id = harness.last_id("Write");
+        harness.acknowledge(B, id, ReplicaStatus::DoneSynced);
         assert!(stored(&harness).has_patch());
     }
     assert_fields(&harness, &["a", "b", "c"]);

@@ -208,7 +208,7 @@ fn recovery_ends_only_after_missing_rows_are_durable() {
         let object = value(Dot::new(Actor(9), 1));
         let stored = if is_accepted { object.encode().into() } else { b"damaged".to_vec().into() };
         let reply = CompareRangeReply {
-            lacks_space: false,
+            has_omissions: false,
             last_key: None,
             header: header(ReplicaStatus::DoneSynced),
             objects: vec![(key(), stored)],

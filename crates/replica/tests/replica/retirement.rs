@@ -506,6 +506,7 @@ fn retire_request_for_unknown_partition_stores_nothing() {
             }),
             PeerMessage::Leaves(Leaves { partitions: vec![partition] }),
             PeerMessage::CompareRange(gramme_wire::peer::CompareRange {
+                is_merged: false,
                 disk_pressure: gramme_wire::peer::DiskPressure::Normal,
                 after: None,
                 last_key: None,

@@ -212,6 +212,7 @@ fn row_without_versions_is_not_corrupt() {
     let last = PARTITIONER.hash(key().as_bytes()).0;
     harness.sent.clear();
     let range = gramme_wire::peer::CompareRange {
+        is_merged: false,
         disk_pressure: gramme_wire::peer::DiskPressure::Normal,
         after: None,
         last_key: None,

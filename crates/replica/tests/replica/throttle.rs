@@ -309,7 +309,7 @@ fn exchange_resumes_soon_after_rate_is_raised() {
                     })
                     .expect("one");
                 PeerMessage::CompareRangeReply(CompareRangeReply {
-                    lacks_space: false,
+                    has_omissions: false,
                     last_key: None,
                     header: header(ReplicaStatus::DoneSynced),
                     objects: vec![(key, big(*requests).encode().into())],
@@ -328,7 +328,8 @@ fn exchange_resumes_soon_after_rate_is_raised() {
     }
     assert!(requests >= 4, "{requests}");
     slow_gets(&mut harness, 10);
-    harness.sent.clear();
+    // A request without a reply would delay the exchange too.
+    harness.sent.retain(|(.., message)| message.name() != "Read");
     let requests_before = requests;
     let mut fast = 0;
     for _ in 0..1_000 {

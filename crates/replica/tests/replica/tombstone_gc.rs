@@ -149,6 +149,7 @@ fn tombstone_collected_by_peer_is_not_repaired() {
         let header = harness.header();
         let (first, last) = harness.partition().range();
         let range = CompareRange {
+            is_merged: false,
             disk_pressure: gramme_wire::peer::DiskPressure::Normal,
             header,
             first,
@@ -284,7 +285,7 @@ fn harness_with_superseded_version(by: &Object, disk_pressure: DiskPressure) -> 
                 let through = range.last;
                 let is_corrupt = false;
                 PeerMessage::CompareRangeReply(CompareRangeReply {
-                    lacks_space: false,
+                    has_omissions: false,
                     last_key: None,
                     header,
                     objects,

@@ -1,7 +1,7 @@
 //! Tests that a read transfers a large value only once.
 
 use gramme_api::{ClientPut, Response};
-use gramme_object::{Content, Object, VisibleObject, VisibleSibling, WriteOp};
+use gramme_object::{Content, Object, VisibleSibling, WriteOp};
 use gramme_quorum::Quorum;
 use gramme_ring::NodeId;
 use gramme_step::{ClientRequestId, Input, RequestId};
@@ -158,18 +158,10 @@ fn follow_up_query_omits_values_that_it_does_not_need() {
 /// locally.
 #[test]
 fn value_omitted_by_all_owners_is_fetched() {
-    let visible = get_omitted_value(2);
-    assert!(visible.has_value());
-    // A read that needed no peer does not return the value, but read repair still stores it.
-    assert_eq!(get_omitted_value(1), VisibleObject::default());
-}
-
-/// Runs a get with read quorum `r` in which both peers omit the value, and returns the resulting object.
-fn get_omitted_value(r: u8) -> VisibleObject {
     let mut harness = harness(3);
     harness.connect();
     harness.sent.clear();
-    let request = get_request_with_r(key(), Quorum::Count(r));
+    let request = get_request_with_r(key(), Quorum::Count(2));
     harness.step(Input::Client { request_id: ClientRequestId(1), request });
     let complete = large_object();
     let without_values = complete.omit_large_values(8_192, &[]).expect("a large value");
@@ -187,7 +179,5 @@ fn get_omitted_value(r: u8) -> VisibleObject {
     let Response::Get(Ok(found)) = harness.take_response() else { panic!("no value") };
     harness.commit_all();
     assert_eq!(Object::decode(&harness.objects[&key()]).expect("an object").siblings(), complete.siblings());
-    let expected = complete.siblings().iter().map(VisibleSibling::from);
-    assert!(found.object == VisibleObject::default() || found.object.siblings().eq(expected));
-    found.object
+    assert!(found.object.siblings().eq(complete.siblings().iter().map(VisibleSibling::from)));
 }

@@ -261,18 +261,16 @@ impl Erasure {
             let Some(last) = page.next else { break };
             range.after = Some(last);
         }
-        let has_dropped_index = || handle.shared.stats().replica.index_cleanups > 0;
         for _ in 0..MAX_RETRIES {
-            // The first pause also lets the metrics catch up with an index that has just been dropped.
-            sleep(POLL_INTERVAL).await;
-            remaining = self.replace_all(store, remaining).await?;
-            if remaining.is_empty() && !has_dropped_index() {
+            if remaining.is_empty() && !self.status().await?.is_cleaning_indexes {
                 return Ok(());
             }
+            sleep(POLL_INTERVAL).await;
+            remaining = self.replace_all(store, remaining).await?;
         }
         check_replaced(&remaining)?;
         bail!(
-            "the node is still deleting the rows of a dropped index; wait until the metric gramme_index_cleanups is 0"
+            "the node is still deleting the rows of a dropped index; wait until `gramme status` shows no share for the job `indexes`"
         )
     }
 

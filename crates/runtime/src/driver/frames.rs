@@ -116,6 +116,11 @@ impl Worker {
             Some(connection) if offload::is_large(message.deferred_bytes()) => {
                 self.send_large(connection, frame_header, message.clone())
             }
+            Some(connection) if message.is_barrier() => {
+                let mut body = Vec::new();
+                message.encode(&mut body);
+                connection.send_barrier(frame_header.with_body(body.into()))
+            }
             Some(connection) => connection.send_with(priority, frame_header, |out| message.encode(out)),
             None => Err(SendError::Closed),
         };

@@ -317,10 +317,15 @@ fn slice_range(slice: u8) -> (u64, u64) {
 }
 
 impl ShardIndexes {
+    /// Returns `true` while the shard looks for the rows of dropped indexes and deletes them.
+    pub const fn is_cleaning_up(&self) -> bool {
+        !matches!(self.cleanup, Cleanup::Idle)
+    }
+
     /// Returns how much of the rate limit the builds, checks and removals need.
     pub fn demand(&self) -> Demand {
         let has_pass = self.slices.values().any(|slice| slice.record.pass.is_some());
-        match has_pass || !matches!(self.cleanup, Cleanup::Idle) {
+        match has_pass || self.is_cleaning_up() {
             false => Demand::Idle,
             true if self.builds().all(|build| build.is_ready) => Demand::Low,
             true => Demand::High,
@@ -338,7 +343,6 @@ impl ShardContext<'_> {
             indexes.start_cleanup(cx);
         }
         indexes.publish_sizes(cx);
-        cx.stats.index_cleanups = u64::from(!matches!(indexes.cleanup, Cleanup::Idle));
         self.drive_indexes();
     }
 

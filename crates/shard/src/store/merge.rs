@@ -287,12 +287,20 @@ impl ShardStore {
             false => {
                 // Only the sender of a repair drops versions.
                 let object = match writer {
-                    WriteWaiter::Peer { dot: None, .. } => {
-                        match OutgoingObject::without_layers(new, 0, |dot| object.has_received(dot)) {
+                    WriteWaiter::Peer { dot: None, reply_to, .. } => {
+                        let successors =
+                            OutgoingObject::without_layers(new, 0, |dot| object.has_received(dot));
+                        let successors = match successors {
                             Some(partial) => partial.to_message(),
                             None if is_same => old.stored.clone().into_message(),
                             None => MessageObject::new(new),
+                        };
+                        let unknown: Vec<_> =
+                            new.versions().dots().filter(|dot| !object.has_received(*dot)).collect();
+                        if !cx.try_reply_with(reply_to.node, hashed_key.hash, &unknown, successors.len()) {
+                            return cx.notify(writer, ReplicaStatus::Busy);
                         }
+                        successors
                     }
                     _ => MessageObject::default(),
                 };
@@ -315,6 +323,9 @@ impl ShardStore {
         // After an operator has accepted a data loss, a local version may be missing from the seen-set.
         new_dots
             .extend(merged.iter().flat_map(|merged| self.mark_seen(hashed_key, merged, &writer)).flatten());
+        if let Some(merged) = &merged {
+            self.fold_delay.on_merge(cx, &old.object, merged);
+        }
         let sequence = if new.versions().is_empty() && has_ended && new_dots.is_empty() {
             if !old.stored.is_empty() {
                 self.stage_or_remove(cx, hashed_key, old, Object::new());

@@ -13,6 +13,7 @@ mod by_partition;
 mod cache;
 mod delete;
 mod eligibility;
+mod fold_delay;
 mod gc;
 mod gc_schedule;
 mod hints;
@@ -96,6 +97,7 @@ pub struct ShardStore {
     counts: StoreCounts,
     /// The part of the object cache's memory that records the keys that peers have missed, in bytes.
     pub missed_keys_bytes: u64,
+    fold_delay: fold_delay::FoldDelay,
     cache: ObjectCache,
     pages: StagedPages,
     recent_changes: recent_changes::RecentChanges,
@@ -163,6 +165,7 @@ impl ShardStore {
             actor_epoch,
             counts: StoreCounts::default(),
             missed_keys_bytes: 0,
+            fold_delay: fold_delay::FoldDelay::default(),
             cache: ObjectCache::new(seed),
             pages: StagedPages::default(),
             recent_changes: recent_changes::RecentChanges::default(),

@@ -7,6 +7,7 @@
 //! Every run also checks transactions and availability on new clusters (`transactions.rs`, `availability.rs`).
 
 mod availability;
+mod backlog;
 mod clones;
 mod coordinators;
 mod crash_loop;
@@ -43,7 +44,7 @@ use gramme_replica::Replica;
 use gramme_ring::change::LayoutId;
 use gramme_ring::{Layout, Member, NodeId, PlanRequest, plan};
 use gramme_router::Router;
-use gramme_step::{ClientRequestId, Input};
+use gramme_step::{ClientRequestId, Input, Limits};
 
 use self::indexes::IndexWorkload;
 use self::pending::{
@@ -157,6 +158,7 @@ struct Rngs {
 
 pub(crate) struct Cluster {
     settings: Settings,
+    limits: Limits,
     random: Rngs,
     now: u64,
     queue: Queue,
@@ -256,6 +258,10 @@ pub fn run(settings: Settings) -> Outcome {
         cluster.assert_transactions();
         return cluster.outcome();
     }
+    if settings.is_backlog_only {
+        cluster.assert_backlog_is_sent_once();
+        return cluster.outcome();
+    }
     if settings.operations > 0 {
         cluster.bootstrap();
         cluster.choose_coordinators();
@@ -269,6 +275,7 @@ pub fn run(settings: Settings) -> Outcome {
         cluster.assert_routed_puts_atomic_per_site();
         cluster.assert_transactions();
         cluster.assert_concurrent_layers_merge();
+        cluster.assert_backlog_is_sent_once();
         cluster.assert_watchers_are_woken();
     }
     cluster.assert_available();
@@ -312,6 +319,7 @@ impl Cluster {
         let mut upgrade = Upgrade::new(&settings);
         Self {
             settings,
+            limits: settings.limits(),
             random,
             now: 1_000_000,
             queue: Queue::default(),

@@ -5,7 +5,7 @@ use gramme_api::SigningKeys;
 use gramme_base::{ClusterVersion, planted};
 use gramme_replica::Replica;
 use gramme_ring::NodeId;
-use gramme_step::{BatchSeq, Config, Effect, Input, Instant, Limits, Now, RequestId};
+use gramme_step::{BatchSeq, Config, Effect, Input, Instant, Now, RequestId};
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{ReplicaStatus, Unsupported};
 use rand::RngExt;
@@ -18,7 +18,7 @@ use crate::history::{DataLoss, RuntimeViolation};
 use crate::interpreter;
 use crate::link::StreamKind;
 use crate::network::{Delivery, Packet};
-use crate::settings::{START_TIME_US, Settings, partitioner};
+use crate::settings::{START_TIME_US, partitioner};
 
 /// The usual maximum delay of an input forwarded between shards, in microseconds.
 const MAX_CROSS_SHARD_DELAY_US: u64 = 300;
@@ -48,7 +48,7 @@ impl Cluster {
             signing_keys: SigningKeys { current: (1, [1; 32]), previous: None },
             addresses: (0..self.members()).map(|node| (id_of(node), vec![address_of(node)])).collect(),
             max_requests: self.max_requests(),
-            limits: self.limits(),
+            limits: self.limits,
             background: ThrottleConfig::DEFAULT,
             scrub_interval_us: SCRUB_INTERVAL_US,
             metadata: Default::default(),
@@ -90,39 +90,6 @@ impl Cluster {
         for other in self.others(node) {
             let after = self.random.nemesis.random_range(100..max_delay);
             self.schedule(after, Event::Connect { between: (node, other) });
-        }
-    }
-
-    /// Returns a simulated node's resource limits: pending write batches, cache size, hint storage, the
-    /// large-value threshold and the interval of garbage collection.
-    const fn limits(&self) -> Limits {
-        let Settings {
-            staged: staged_batches,
-            cached: cache_bytes,
-            hints: hint_bytes,
-            large_value_bytes,
-            gc_interval_ms,
-            ..
-        } = self.settings;
-        Limits {
-            staged_batches,
-            cache_bytes,
-            hint_bytes,
-            large_value_bytes,
-            // A quarter of the seeds, and the scenarios, read from all owners. In the others, most gets start
-            // with a quorum even during faults.
-            read_repair_window_ms: [u32::MAX, 0, 0, 500][(self.settings.seed % 4) as usize],
-            gc_interval_ms,
-            // A scenario can fill a collection of this size quickly.
-            collection_bytes: Limits::DEFAULT.string_bytes,
-            // Patches start at one or at a few elements. The other runs use whole versions.
-            patch_base_bytes: [0, 0, 150, Limits::DEFAULT.patch_base_bytes]
-                [(self.settings.seed / 8 % 4) as usize],
-            // With the default, the few members of a simulated collection would always be folded.
-            absorb_percent: [100, 50, 0][(self.settings.seed % 3) as usize],
-            // With two, small clusters also have peers that are not witnesses.
-            witnesses: [Limits::DEFAULT.witnesses, 2][(self.settings.seed / 32 % 2) as usize],
-            ..Limits::DEFAULT
         }
     }
 
@@ -608,7 +575,8 @@ impl Cluster {
                     return self.held.push(packet);
                 }
                 if !self.network.link(from, to_node).is_transparent(self.now) {
-                    return self.queue_packet(shard, StreamKind::of(&message), packet, first);
+                    let kind = StreamKind::of(&message, packet.body.len());
+                    return self.queue_packet(shard, kind, packet, first);
                 }
                 if let Some(duplicate_at) = duplicate_at {
                     let copy = if planted!(ApplyTwice) {

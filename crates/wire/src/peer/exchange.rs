@@ -87,6 +87,8 @@ messages! {
         ;
         /// The sender's disk pressure. The reply omits the objects that it would reject.
         pub disk_pressure: DiskPressure => SECOND,
+        /// Whether the sender merges the objects into its replica. The reply then omits those that are in transit to it.
+        pub is_merged: bool => SECOND,
     }
 
     /// The sender's state of one key in a [`CompareRange`].
@@ -116,8 +118,8 @@ messages! {
         /// may not count toward quorums.
         pub is_corrupt: bool,
         ;
-        /// Whether `objects` or `missing_keys` omits keys that one of the nodes has no space for.
-        pub lacks_space: bool => SECOND,
+        /// Whether `objects` or `missing_keys` omits keys that one of the nodes has no space for, or that are in transit.
+        pub has_omissions: bool => SECOND,
     }
 
     /// A request that asks whether a member still uses any of the given actors, or tells it to retire them
