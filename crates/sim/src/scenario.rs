@@ -27,6 +27,7 @@ use gramme_step::ClientRequestId;
 use crate::clients::{self, TIMEOUT_MS};
 use crate::cluster::{Cluster, HoldRule};
 use crate::fault::FaultSet;
+use crate::interpreter::Routine;
 use crate::settings::Settings;
 
 /// The maximum duration of an operation, in microseconds of simulated time.
@@ -98,6 +99,7 @@ impl Scenario {
             has_mixed_versions: false,
         };
         let mut cluster = Cluster::new(settings);
+        cluster.requests_may_fail = false;
         cluster.bootstrap();
         Self { cluster, bucket_type, write_quorum: Quorum::Majority }
     }
@@ -162,6 +164,14 @@ impl Scenario {
         let options = PutOptions { timeout_ms, ..PutOptions::default() };
         let put = ClientPut { change, options, ..ClientPut::new(self.key(key), None) };
         self.cluster.send_request(node, ClientRequest::Put(Box::new(put)))
+    }
+
+    /// Starts a script that runs `command` through `node`, and ends `micros` microseconds after it has copied the key.
+    /// [`Self::wait_for_replies`] returns the result.
+    pub fn slow_script(&mut self, node: usize, key: &str, command: Command, micros: u64) -> ClientRequestId {
+        self.cluster.next_script_us = Some(micros);
+        let script = Routine::Run(vec![command]).to_command();
+        self.command(node, key, script, (micros / 1_000) as u32 + TIMEOUT_MS)
     }
 
     /// Applies `change` through `node` with R = W = 1, and returns the result of [`Self::wait_for_replies`].

@@ -479,6 +479,68 @@ fn assert_texts(cluster: &mut Scenario, nodes: std::ops::Range<usize>, key: &str
     }
 }
 
+/// Restarts `node`, and waits until it can read a key from every owner.
+fn restart(cluster: &mut Scenario, node: usize) {
+    cluster.crash(node);
+    cluster.start(node);
+    cluster.wait(1_200_000);
+}
+
+/// Adds a member to the set `key`, and waits until all owners have it.
+fn add_everywhere(cluster: &mut Scenario, node: usize, member: &'static str) {
+    assert_written(cluster, node, "key", add_member(member));
+    cluster.wait(100_000);
+}
+
+/// Adds the member `run` to the set `key` in each of `runs` runs of node 1.
+fn add_in_runs(cluster: &mut Scenario, runs: usize) {
+    for _ in 0..runs {
+        restart(cluster, 1);
+        add_everywhere(cluster, 1, "run");
+    }
+}
+
+fn stored_bytes(cluster: &Scenario, node: usize) -> u64 {
+    cluster.stats(node).expect("the node is running").object_bytes
+}
+
+/// A script's private copy has a member whose writer is dropped while the script runs. No read can find that copy.
+#[test]
+fn slow_script_does_not_restore_member_of_dropped_writer() {
+    let mut cluster = Scenario::crdts(3).without_routing();
+    add_everywhere(&mut cluster, 1, "banned");
+    add_in_runs(&mut cluster, 14);
+    restart(&mut cluster, 1);
+    cluster.wait(SETTLE_US);
+    let script = cluster.slow_script(0, "key", Command::AddMembers(["script".into()].into()), 1_000_000);
+    cluster.wait(100_000);
+    let removal = cluster.command(2, "key", Command::RemoveMembers(["banned".into()].into()), 1_000);
+    assert_eq!(cluster.wait_for_replies(removal), replied(1));
+    cluster.wait(100_000);
+    let with_16_writers = stored_bytes(&cluster, 1);
+    add_everywhere(&mut cluster, 1, "third");
+    assert!(stored_bytes(&cluster, 1) < with_16_writers - 100, "the idle writers should be dropped");
+    cluster.wait_for_replies(script).expect("a response").expect("the script succeeds");
+    cluster.wait(100_000);
+    assert_texts(&mut cluster, 0..3, "key", &["run", "script", "third"]);
+}
+
+/// A script's write has the timestamp of its copy, which the floor passes if the script waits for long enough.
+#[test]
+fn very_slow_script_is_not_lost_below_floor() {
+    let mut cluster = Scenario::crdts(3).without_routing();
+    add_everywhere(&mut cluster, 1, "run");
+    let script = Command::AddMembers(["script".into()].into());
+    let script = cluster.slow_script(0, "key", script, SETTLE_US / 2);
+    let ends_at = cluster.now_us() + SETTLE_US / 2;
+    add_in_runs(&mut cluster, 16);
+    cluster.wait(ends_at - 1_000_000 - cluster.now_us());
+    add_everywhere(&mut cluster, 1, "run");
+    cluster.wait_for_replies(script).expect("a response").expect("the script succeeds");
+    cluster.wait(100_000);
+    assert_texts(&mut cluster, 0..3, "key", &["run", "script"]);
+}
+
 /// Restarts node 0 in isolation, from a snapshot in which `keys` have a `value` that was since deleted and collected.
 fn roll_back_deletes(cluster: &mut Scenario, keys: &[&str], value: &WriteOp) {
     for key in keys {

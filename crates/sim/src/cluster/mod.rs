@@ -196,7 +196,9 @@ pub(crate) struct Cluster {
     inputs: VecDeque<(usize, usize, Input)>,
     is_stepping: bool,
     /// Whether faults, low limits or failing scripts can make a request fail.
-    requests_may_fail: bool,
+    pub(crate) requests_may_fail: bool,
+    /// The duration of the next script in microseconds, if a scenario has chosen it.
+    pub(crate) next_script_us: Option<u64>,
     /// The longest time for which a node stays down in a planned restart, in microseconds.
     max_downtime_us: u64,
     /// The total number of times that any node has started during the simulation. Each run of a node writes
@@ -348,6 +350,7 @@ impl Cluster {
             inputs: VecDeque::new(),
             is_stepping: false,
             requests_may_fail: true,
+            next_script_us: None,
             max_downtime_us: 50_000,
             starts: 0,
             events_this_instant: 0,

@@ -399,6 +399,7 @@ impl Cluster {
                 Effect::RunScripts(job) => {
                     let (result, after) =
                         interpreter::run_job(*job, self.requests_may_fail, &mut self.random.scripts);
+                    let after = self.next_script_us.take().unwrap_or(after);
                     let input = Box::new(Input::ScriptsFinished(Box::new(result)));
                     self.schedule(after, Event::Local { node, run_id, shard, input });
                 }
