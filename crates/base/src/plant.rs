@@ -197,8 +197,10 @@ bugs! {
     CrdtKeepOverwrittenCount,
     /// data types: keep the subtraction of a count that was deleted
     CrdtUnanchoredDrain,
-    /// data types: forget idle writers while an owner may still have their elements
+    /// data types: drop idle writers without a floor, while an owner may still have their elements
     CrdtForgetWriters,
+    /// data types: raise the floor above writes that the coordinator has not received
+    CrdtEarlyFloor,
     /// data types: continue a count after a restart without reading every owner
     CrdtTakeOverEarly,
     /// start a forwarded put after the forwarding node has given up on it

@@ -135,6 +135,8 @@ struct Draft {
     current: Option<CurrentValue>,
     /// What the put has learned from a read of every owner.
     freshness: Freshness,
+    /// The time before which every write had reached an owner when the put asked for that read, in Unix milliseconds.
+    delivered_before_ms: u64,
     /// The private copy that an earlier put of the same client has left, if this one continues with it.
     copy: Option<Box<PrivateCopy>>,
 }
@@ -338,10 +340,7 @@ impl Coordinator {
                 return self.end_put(local, id, exit);
             }
             (Awaiting::CompleteRead, PutEvent::CompleteReadEnded(found)) => {
-                // `apply_mutation` determines whether the owners are unanimous.
-                draft.freshness = found
-                    .as_ref()
-                    .map_or(Freshness::Partial, |_| Freshness::Complete { is_unanimous: false });
+                draft.freshness = if found.is_some() { Freshness::Complete } else { Freshness::Partial };
                 draft.current = found.or(draft.current.take());
                 Awaiting::Key(None)
             }
@@ -733,7 +732,7 @@ impl Coordinator {
             .then(|| options_for_read(local.cluster, &params, &mutation));
         let always_writes = is_optional || mutation.is_additive() && !params.order.uses_copy();
         let current = copy.as_deref().map(CurrentValue::of_copy);
-        let draft = Draft { mutation, current, freshness: Freshness::Quorum, copy };
+        let draft = Draft { mutation, current, freshness: Freshness::Quorum, delivered_before_ms: 0, copy };
         let stage =
             Stage::Preparing(draft, if read.is_some() { Awaiting::Read } else { Awaiting::Key(None) });
         let put = self.puts.insert(

@@ -24,6 +24,7 @@ fn size(members: usize, writes: &[MemberCommand]) -> usize {
             freshness: Freshness::Partial,
             is_replicated: true,
             stable_before_ms: 0,
+            delivered_before_ms: 0,
             ttl: 0,
             ttl_start_ms: 0,
             max_collection_bytes: MAX_COLLECTION_BYTES,

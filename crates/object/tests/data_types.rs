@@ -22,6 +22,8 @@ struct Replicas {
     /// The number of times that each replica's node has restarted.
     restarts: [u64; 3],
     freshness: Option<Freshness>,
+    /// The time of the oldest write that has reached no replica, if there is one.
+    undelivered_since: Option<u64>,
     /// The bucket's default TTL in seconds.
     ttl: u32,
     /// The expiry that each write sets after its commands.
@@ -52,6 +54,7 @@ impl Replicas {
             freshness: self.freshness.unwrap_or(Freshness::Partial),
             is_replicated: true,
             stable_before_ms: 0,
+            delivered_before_ms: self.undelivered_since.unwrap_or(self.now),
             ttl: self.ttl,
             ttl_start_ms: 0,
             max_collection_bytes: self.max_bytes.unwrap_or(1_000),
@@ -189,10 +192,8 @@ fn play_on(mut replicas: Replicas, steps: &str) -> Replicas {
             Some(("restart", _)) => replicas.restarts[number(at)] += 1,
             // Runs a command after a read from every replica.
             Some(("complete", step)) => {
-                let merged = replicas.merged();
-                let is_unanimous = replicas.objects.iter().all(|object| *object == merged);
-                replicas.objects[number(at)] = merged;
-                replicas.freshness = Some(Freshness::Complete { is_unanimous });
+                replicas.objects[number(at)] = replicas.merged();
+                replicas.freshness = Some(Freshness::Complete);
                 replicas.run(number(at), &[command(step)]).expect("write is within the limits");
                 replicas.freshness = None;
             }
@@ -390,6 +391,49 @@ fn patches_and_excerpts_give_the_same_results_as_whole_versions() {
     assert!(concurrent_patches > histories && excerpts > histories);
 }
 
+/// Replicas that restart often and drop writers must agree with replicas that keep all writers in whole versions.
+#[test]
+fn dropping_writers_does_not_change_results() {
+    let mut rng = StdRng::seed_from_u64(2);
+    let mut smaller = 0;
+    let histories: usize = gramme_base::test_size!(quick: 24, full: 300);
+    for round in 0..histories {
+        let prefix = ["f", "m", "z"][round % 3];
+        let mut dropping = Replicas {
+            has_patches: round % 4 > 0,
+            keeps_several_bases: round % 4 == 1,
+            absorb_percent: round % 5 * 25,
+            max_bytes: Some(1 << 20),
+            ..with_patches()
+        };
+        let mut keeping = Replicas { has_patches: false, undelivered_since: Some(0), ..dropping.clone() };
+        let mut history = String::new();
+        for _ in 0..150 {
+            let mut step = random_step(&mut rng, prefix, false);
+            let (at, action) = step.split_once(' ').expect("a replica and an action");
+            // Deletes and expiry would also drop writers.
+            if !["hset", "hdel", "incr", "sadd", "srem", "zadd", "zrem", "zinc", "merg", "comp"]
+                .iter()
+                .any(|name| action.starts_with(name))
+            {
+                step = format!("{at} complete persist");
+            }
+            step += &format!(",0 wait 1,{} restart now,", rng.random_range(0..3_u8));
+            history += &step;
+            dropping = play_on(dropping, &step);
+            keeping = play_on(keeping, &step);
+            let [ours, expected] = [&dropping, &keeping].map(|replicas| {
+                let objects = replicas.objects.iter().cloned().chain([replicas.merged()]);
+                objects.map(|object| render_visible(&object, replicas.now)).collect::<Vec<_>>()
+            });
+            assert_eq!(ours, expected, "{history}");
+            assert!(dropping.merged().has_consistent_order(), "{history}");
+        }
+        smaller += usize::from(stored_bytes(&dropping) < stored_bytes(&keeping));
+    }
+    assert!(smaller > histories / 2, "{smaller}");
+}
+
 #[test]
 fn delete_removes_unobserved_older_writes() {
     assert_eq!(render_visible(&play("0 hset 1 ann,1 del").merged(), 100), "");
@@ -482,7 +526,7 @@ fn stored_bytes(replicas: &Replicas) -> usize {
 fn counts_and_writers_do_not_accumulate_across_restarts() {
     let round: String = (0..3)
         .map(|at| format!("{at} restart now,{at} complete incr 1,{at} complete incr 2,"))
-        .map(|steps| steps + "0 merge 1,0 merge 2,1 merge 0,2 merge 0,")
+        .map(|steps| steps + "0 merge 1,0 merge 2,1 merge 0,2 merge 0,0 wait 1,")
         .collect();
     let [early, late] = [10, 100].map(|rounds| play(&round.repeat(rounds)));
     assert_eq!(render_visible(&late.merged(), 100), "f1=300 f2=300");
@@ -508,9 +552,53 @@ fn takeover_of_counts_merges_with_concurrent_writes() {
 
 #[test]
 fn removed_member_stays_removed_while_a_replica_is_behind() {
-    let crash_loop = "0 restart now,0 complete sadd 1,1 merge 0,".repeat(20);
+    let crash_loop = "0 restart now,0 complete sadd 1,1 merge 0,0 wait 1,".repeat(20);
     let replicas = play(&format!("0 sadd 1,0 sadd 2,1 merge 0,2 merge 0,0 srem 2,{crash_loop}2 sadd 3"));
     assert_eq!(render_visible(&replicas.merged(), 100), "m1=0 m3=0");
+    assert!(replicas.objects[0].collection_bytes() < 20 * 24, "the idle writers should be dropped");
+}
+
+#[test]
+fn writers_of_no_data_type_accumulate_across_restarts() {
+    let writes = ["incr 0", "sadd 1", "hset 1 a", "zadd 1 1", "expire 9000", "setbit # 1", "pfadd #"];
+    for (write, has_patches) in writes.into_iter().flat_map(|write| [(write, false), (write, true)]) {
+        let start = if write.starts_with("expire") { "0 set 5" } else { "" };
+        let mut replicas = play_on(Replicas { has_patches, ..with_patches() }, start);
+        for run in 0..200 {
+            let write = write.replace('#', &run.to_string());
+            replicas = play_on(replicas, &format!("0 restart now,0 wait 1,0 complete {write}"));
+            // At first, up to twelve small patches pile up, because these replicas absorb none.
+            let bytes = stored_bytes(&replicas);
+            assert!(run < 50 || bytes < 2_000, "{write}: {bytes} bytes");
+        }
+    }
+}
+
+/// Only a write that has read every replica may raise the floor, and only to the time by which all writes were delivered.
+#[test]
+fn floor_does_not_pass_unobserved_write() {
+    let mut replicas = play(&format!("2 sadd 2,{}", "0 restart now,0 wait 1,0 sadd 1,".repeat(20)));
+    assert_eq!(render_visible(&replicas.merged(), 100), "m1=0 m2=0");
+    let undelivered = std::mem::take(&mut replicas.objects[2]);
+    replicas.undelivered_since = Some(100);
+    replicas = play_on(replicas, "0 complete sadd 1");
+    replicas.objects[2] = undelivered;
+    assert_eq!(render_visible(&replicas.merged(), 100), "m1=0 m2=0");
+}
+
+#[test]
+fn floor_does_not_remove_concurrent_write_after_clock_rollback() {
+    let runs = "0 restart now,0 wait 1,0 complete sadd 1,".repeat(20);
+    let mut replicas = play(&format!("0 wait 3600000,{runs}"));
+    replicas.now = 200;
+    assert_eq!(render_visible(&play_on(replicas, "1 sadd 2,0 sadd 3").merged(), 200), "m1=0 m2=0 m3=0");
+}
+
+#[test]
+fn floor_encoding_matches_golden_file() {
+    let object = play(&"0 restart now,0 wait 1,0 complete sadd 1,".repeat(17)).merged();
+    let hex: String = object.encode().iter().map(|byte| format!("{byte:02x}")).collect();
+    assert_eq!(hex, include_str!("golden/floor-2.hex").trim());
 }
 
 #[test]
@@ -568,7 +656,7 @@ fn concurrent_decimal_increments_are_all_kept() {
 
 #[test]
 fn score_counts_do_not_accumulate_across_restarts() {
-    let replicas = play(&"0 restart now,0 complete zincr 1 0.5,1 merge 0,2 merge 0,".repeat(100));
+    let replicas = play(&"0 restart now,0 complete zincr 1 0.5,1 merge 0,2 merge 0,0 wait 1,".repeat(100));
     assert_eq!(render_visible(&replicas.merged(), 100), "z1=50");
     assert!(stored_bytes(&replicas) < 600);
 }

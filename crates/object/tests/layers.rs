@@ -39,6 +39,7 @@ impl Writer {
             freshness: Freshness::Partial,
             is_replicated: true,
             stable_before_ms: 0,
+            delivered_before_ms: 0,
             ttl: 0,
             ttl_start_ms: 0,
             max_collection_bytes: self.max_bytes,

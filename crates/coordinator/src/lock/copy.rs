@@ -17,7 +17,7 @@ use crate::Coordinator;
 
 /// The age of its timestamp up to which a copy can be used, in milliseconds. It leaves time to replicate the commit within
 /// [`MAX_WRITE_DELAY_MS`].
-const MAX_COPY_AGE_MS: u64 = MAX_WRITE_DELAY_MS / 2;
+pub(crate) const MAX_COPY_AGE_MS: u64 = MAX_WRITE_DELAY_MS / 2;
 
 /// The uncommitted state of a locked key.
 #[derive(Clone, Debug)]

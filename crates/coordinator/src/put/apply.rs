@@ -18,7 +18,7 @@ use gramme_vclock::{Actor, Dot};
 use gramme_wire::peer::{LockedStep, PutOrder, PutOutput};
 
 use super::{CompleteReads, Draft, Execution, PutParams, ScriptOutcome, execute};
-use crate::lock::{LOCK_LOST, PrivateCopy, copy_timestamp};
+use crate::lock::{LOCK_LOST, MAX_COPY_AGE_MS, PrivateCopy, copy_timestamp};
 use crate::memory::InFlightMemory;
 use crate::route::is_preferred_owner;
 
@@ -178,16 +178,12 @@ pub(super) fn apply_mutation(
     }
     let partition = hashed_key.partition;
     let (object, copies) = merge_current(store, hashed_key, &stored, draft);
-    if let Freshness::Complete { is_unanimous } = &mut draft.freshness {
-        *is_unanimous = copies > 0;
-    }
     let time = cluster.clock.time(cx.now);
     let mut new_version = next_version(local, hashed_key, &object, params)?;
     let dot = new_version.dot;
     if let Some(complete_at_ms) = params.options.backdate_to_ms {
         new_version.stamp = backdate(local, partition, &object, complete_at_ms, new_version.stamp);
     }
-    let mutation = &draft.mutation;
     let is_for_zone = params.properties.coordinator == CoordinatorScope::Zone;
     let is_large = || object.collection_bytes() >= local.cx.limits.patch_base_bytes;
     let deferred_for = (is_for_zone && is_large()).then_some(dot.actor);
@@ -195,19 +191,28 @@ pub(super) fn apply_mutation(
         Freshness::Quorum if is_for_zone => complete_reads.freshness(&hashed_key.key, &object, deferred_for),
         known => known,
     };
+    // This time must be known before the complete read starts, so a background read drops no writers.
+    if matches!(freshness, Freshness::Quorum | Freshness::LocalQuorum) {
+        draft.delivered_before_ms = complete_reads.delivered_before_ms(local, partition, &object);
+    } else if draft.freshness != Freshness::Complete {
+        draft.delivered_before_ms = 0;
+    }
+    let mutation = &draft.mutation;
     let copy = draft.copy.as_deref();
     let finish = |outcome| match outcome {
         CrdtOutcome::Open(write, replies) => keep_open(*write, replies, &object, copy, dot, &params.order),
         outcome => Ok(Applied::new(object.commit(outcome, dot), deferred_for)),
     };
     let applied = if let Some(scripts) = scripts {
-        match stored.can_commit(&scripts.outcome, dot.actor, scripts.had_versions) || planted!(NoScriptLock) {
+        match can_commit(&stored, &scripts, dot.actor, params, time.now) || planted!(NoScriptLock) {
             true => finish(scripts.outcome),
             false => Ok(Applied::Outdated),
         }
     } else if hashed_key.key.is_crdt() {
-        let context =
-            command_context(local, hashed_key, params, &object, copies, freshness, time, new_version);
+        let context = CommandContext {
+            delivered_before_ms: draft.delivered_before_ms,
+            ..command_context(local, hashed_key, params, &object, copies, freshness, time, new_version)
+        };
         // A copy of an absent key has no old data, so it does not matter if the tombstone is collected.
         let had_versions = copy.map_or(!stored.versions().is_empty(), |copy| copy.write.had_value());
         let begin = || begin_write(&object, copy, mutation, context, &params.order);
@@ -235,6 +240,22 @@ pub(super) fn apply_mutation(
         local.store.release_dot(partition);
     }
     applied
+}
+
+/// Returns `true` if the result of a write that has run on another thread can be added to the `stored` state at `now_ms`.
+///
+/// Other nodes assume that they have received all writes older than [`MAX_WRITE_DELAY_MS`], and would discard a later arrival.
+/// Only a restored value is meant to lose to them.
+fn can_commit(
+    stored: &Object,
+    scripts: &ScriptOutcome,
+    actor: Actor,
+    params: &PutParams,
+    now_ms: u64,
+) -> bool {
+    let is_too_old = params.options.backdate_to_ms.is_none()
+        && scripts.outcome.is_older_than(now_ms.saturating_sub(MAX_COPY_AGE_MS));
+    !is_too_old && stored.can_commit(&scripts.outcome, actor, scripts.had_versions)
 }
 
 /// Returns the dot and the timestamp for a write to `object`.
@@ -397,6 +418,7 @@ fn command_context(
         freshness,
         is_replicated: w.is_ok_and(|w| w <= copies.max(1)),
         stable_before_ms: if object.versions().is_empty() { received_before_ms(local, partition) } else { 0 },
+        delivered_before_ms: 0,
         ttl: params.properties.policy().ttl,
         ttl_start_ms: cluster
             .clock

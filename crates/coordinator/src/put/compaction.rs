@@ -5,11 +5,11 @@
 //!
 //! With one coordinator per zone, the put would wait for another site. It does so only at too many writers or counts.
 //! Until then, a small key keeps its counts, and a large collection is read in the background. Earlier actors write nothing
-//! more, so that read serves all later puts of the same actor whose state includes its result.
+//! more, so that read lets all later puts of the same actor combine counts, if their state includes its result.
 
 use std::collections::BTreeMap;
 
-use gramme_base::debug_panic;
+use gramme_base::{ClusterVersion, debug_panic};
 use gramme_object::{Freshness, Key, Object};
 use gramme_quorum::{GetOptions, Quorum};
 use gramme_ring::PartitionId;
@@ -65,12 +65,29 @@ impl CompleteReads {
     /// key is large enough for a background read.
     pub(super) fn freshness(&self, key: &Key, object: &Object, deferred_for: Option<Actor>) -> Freshness {
         match deferred_for {
-            Some(actor) if self.is_complete(key, object, actor) => {
-                Freshness::Complete { is_unanimous: false }
-            }
+            Some(actor) if self.is_complete(key, object, actor) => Freshness::Complete,
             Some(_) => Freshness::Quorum,
             None => Freshness::LocalQuorum,
         }
+    }
+
+    /// Returns the time before which a complete read that starts now finds every write to `object`, in Unix milliseconds.
+    /// Returns 0 if a put cannot drop any of its writers.
+    pub(super) fn delivered_before_ms(
+        &self,
+        local: &ShardContext<'_>,
+        partition: PartitionId,
+        object: &Object,
+    ) -> u64 {
+        // The first release would take the floor for an ordinary writer.
+        let may_drop_writers = object.has_many_writers()
+            && local.cluster.map.layout().cluster_version() >= ClusterVersion::SECOND
+            && self.can_start(local, partition);
+        if may_drop_writers { local.cluster.stable_before(local.cx.local_id(), partition) } else { 0 }
+    }
+
+    fn can_start(&self, local: &ShardContext<'_>, partition: PartitionId) -> bool {
+        local.cx.now.monotonic >= self.retry_at && can_read_completely(local, partition)
     }
 
     /// Returns `true` if `object` is known to include all acknowledged writes of the actors that `actor` has replaced.
@@ -105,7 +122,7 @@ impl Coordinator {
         let now = local.cx.now.monotonic;
         let key = put.hashed_key.key.clone();
         let requester = GetRequester::CompleteRead(reader);
-        if now >= self.complete_reads.retry_at && can_read_completely(local, put.hashed_key.partition) {
+        if self.complete_reads.can_start(local, put.hashed_key.partition) {
             if reader == Reader::Put(id) {
                 let timeout_ms = TIMEOUT_MS.min(put.remaining_ms(local.cx) / 4);
                 return self.start_get(local, requester, key, &from_all_owners(timeout_ms));

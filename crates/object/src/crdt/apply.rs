@@ -20,8 +20,6 @@ use crate::{
     TimeBounds, Timestamp, ValueView, WriteOp, limits, write_id,
 };
 
-/// The number of writers in a key's state from which a new writer tries to remove the idle ones.
-const MAX_WRITERS: usize = 16;
 /// The number of one node's earlier counts in a value at which combining them is worth a wait for another site.
 const MAX_EARLIER_COUNTS: usize = 8;
 /// The number of bytes that a fold processes in the time in which a command changes one member.
@@ -43,6 +41,9 @@ pub struct CommandContext {
     pub is_replicated: bool,
     /// The time up to which this node has received all writes to the key, in Unix milliseconds. 0 if unknown.
     pub stable_before_ms: u64,
+    /// The time before which every write to the key had reached an owner, in Unix milliseconds. With [`Freshness::Complete`],
+    /// that must have been so before the read. The write drops only earlier writers, so 0 keeps all.
+    pub delivered_before_ms: u64,
     /// The bucket's default TTL for new keys, in seconds. 0 means no expiry.
     pub ttl: u32,
     /// The time at which TTLs start if it is later than the write's timestamp, in Unix milliseconds.
@@ -67,10 +68,7 @@ pub enum Freshness {
     Partial,
     /// The coordinator has read the key from every owner, and no other node held data for them. Its copy
     /// includes every write that was acknowledged before the read.
-    Complete {
-        /// Whether all owners had the same versions as the coordinator has now.
-        is_unanimous: bool,
-    },
+    Complete,
 }
 
 /// The result of running the commands of a write.
@@ -87,6 +85,14 @@ pub enum CrdtOutcome {
     Changed(CrdtVersion, Replies),
     /// The copy [stays open](CrdtWrite::set_open) for further commands.
     Open(Box<CrdtWrite>, Replies),
+}
+
+impl CrdtOutcome {
+    /// Returns `true` if the write has produced a version whose timestamp precedes `millis` (Unix milliseconds).
+    #[must_use]
+    pub const fn is_older_than(&self, millis: u64) -> bool {
+        matches!(self, Self::Changed(version, _) if version.sibling.timestamp.millis() < millis)
+    }
 }
 
 /// The result of a CRDT write after [`Object::commit`]. See [`CrdtOutcome`] for the variants.
@@ -108,7 +114,8 @@ pub struct CrdtWrite {
     context: Context,
     random: u64,
     freshness: Freshness,
-    has_too_many_writers: bool,
+    /// The time before which idle writers can be dropped after a read from every owner, if there are any.
+    floor_limit: Option<Timestamp>,
     max_collection_bytes: usize,
     patches: Option<PatchPolicy>,
     can_grow: bool,
@@ -200,7 +207,7 @@ impl CrdtWrite {
         max_bytes: usize,
     ) -> Option<Result<CrdtOutcome, MutationError>> {
         let is_large = self.executor.state.size() > max_bytes && self.executor.state.stored_entries() > 0;
-        if is_large && self.removes_idle_writers() {
+        if is_large && self.allowed_floor_limit().is_some() {
             return None;
         }
         if let WriteOp::Commands(commands) = &mutation.op
@@ -219,11 +226,11 @@ impl CrdtWrite {
         Some(self.finish(mutation, replies))
     }
 
-    /// A writer without elements is the only record that its elements were removed. It is needed until no
-    /// owner can write a version that still has them.
-    fn removes_idle_writers(&self) -> bool {
-        self.has_too_many_writers
-            && (self.freshness == Freshness::Complete { is_unanimous: true } || planted!(CrdtForgetWriters))
+    /// Returns the limit up to which the write raises the [floor](crate::crdt::state::floor), if it does.
+    fn allowed_floor_limit(&self) -> Option<Timestamp> {
+        self.floor_limit.filter(|_| {
+            self.freshness == Freshness::Complete || planted!(CrdtForgetWriters) || planted!(CrdtEarlyFloor)
+        })
     }
 
     fn run_commands<E>(
@@ -231,8 +238,8 @@ impl CrdtWrite {
         mutation: &Mutation,
         mut interpret: impl FnMut(&Script, &mut Self) -> Result<Vec<Bytes>, E>,
     ) -> Result<Replies, E> {
-        if self.removes_idle_writers() {
-            self.executor.state.remove_idle_writers(|_| true);
+        if let Some(limit) = self.allowed_floor_limit() {
+            self.executor.state.raise_floor(limit);
         }
         let commands = match &mutation.op {
             WriteOp::Put(content) => &[Command::set(content.clone(), mutation.expiry)],
@@ -256,11 +263,11 @@ impl CrdtWrite {
     /// Returns the outcome that asks for a read from every owner, if that would let the write compact the key's metadata.
     fn wanted_read(&self) -> Option<CrdtOutcome> {
         let earlier_counts = self.executor.earlier_counts;
-        let is_overdue = self.has_too_many_writers || earlier_counts >= MAX_EARLIER_COUNTS;
+        let is_overdue = self.floor_limit.is_some() || earlier_counts >= MAX_EARLIER_COUNTS;
         let wants_read = match self.freshness {
             Freshness::Quorum => is_overdue || earlier_counts > 0,
             Freshness::LocalQuorum => is_overdue,
-            Freshness::Partial | Freshness::Complete { .. } => false,
+            Freshness::Partial | Freshness::Complete => false,
         };
         wants_read.then_some(CrdtOutcome::WantsCompleteRead { is_overdue })
     }
@@ -350,6 +357,7 @@ impl Object {
             freshness,
             is_replicated,
             stable_before_ms,
+            delivered_before_ms,
             ttl,
             ttl_start_ms,
             max_collection_bytes,
@@ -372,11 +380,12 @@ impl Object {
         let mut crdt = if overwrites { None } else { self.merged_crdt() }
             .unwrap_or_else(|| CrdtState::cleared(WriteOrigin::first_at(cleared_at)));
         crdt.clamp_timestamps(timestamp);
-        let has_too_many_writers = crdt.writers().len() >= MAX_WRITERS
-            && crdt.writers().iter().all(|writer| writer.actor != origin.actor);
+        let is_early = planted!(CrdtForgetWriters) || planted!(CrdtEarlyFloor);
+        let floor_limit =
+            crdt.floor_limit(if is_early { timestamp } else { Timestamp::from_millis(delivered_before_ms) });
         // With a slow wall clock, a deadline could precede the elements that it should expire.
         let now = if planted!(CrdtTtlFromClock) { time.now } else { timestamp.millis() };
-        let may_take_over = matches!(freshness, Freshness::Complete { .. }) || planted!(CrdtTakeOverEarly);
+        let may_take_over = freshness == Freshness::Complete || planted!(CrdtTakeOverEarly);
         // A retried removal may find the result of its failed first attempt, which must then be replicated.
         // Writing an expired key would make its expiry final, although another owner may have extended it.
         let is_changed = !is_replicated
@@ -402,7 +411,7 @@ impl Object {
             context,
             random,
             freshness,
-            has_too_many_writers,
+            floor_limit,
             max_collection_bytes,
             patches,
             can_grow: false,
@@ -444,7 +453,7 @@ impl Object {
             context: Context::new(),
             random,
             freshness: Freshness::Partial,
-            has_too_many_writers: false,
+            floor_limit: None,
             max_collection_bytes,
             patches: None,
             can_grow: false,

@@ -30,6 +30,9 @@ impl WriteOrigin {
     }
 }
 
+/// The actor of the [`Writer`] that holds a state's [floor](crate::crdt::state::floor). No write has this actor.
+pub(crate) const EVERY_ACTOR: Actor = Actor(0);
+
 /// An actor that has written to a CRDT key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Writer {
@@ -162,6 +165,11 @@ impl Element {
             | ElementValue::ScoreCount(Count { writer, generation, .. }) => Some((*writer, *generation)),
             _ => None,
         }
+    }
+
+    /// Returns the actors that the writers of a state with this element must include.
+    pub(crate) fn actors(&self) -> impl Iterator<Item = Actor> + use<> {
+        std::iter::once(self.origin.actor).chain(self.count_owner().map(|(writer, _)| writer))
     }
 
     pub(crate) const fn is_deadline(&self) -> bool {

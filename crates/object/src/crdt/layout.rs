@@ -40,7 +40,8 @@
 //! | 3 | base | `u32` entry indexes in order of score |
 //!
 //! Fixed-width numbers are little-endian, and varints are LEB128. Writers are in order of first use, so that
-//! adding one does not change the indexes in existing entries.
+//! adding one does not change the indexes in existing entries. From cluster version 2 on, a writer with the actor 0 holds the
+//! [floor](crate::crdt::state::floor).
 
 use std::ops::Range;
 
@@ -49,7 +50,9 @@ use gramme_base::DecodeError;
 use gramme_vclock::{Actor, Dot};
 use smallvec::SmallVec;
 
-use crate::crdt::element::{self, Count, Element, ElementValue, Kind, NEVER, Union, WriteOrigin, Writer};
+use crate::crdt::element::{
+    self, Count, EVERY_ACTOR, Element, ElementValue, Kind, NEVER, Union, WriteOrigin, Writer,
+};
 use crate::score::ScoreSum;
 use crate::{Content, Score, Timestamp, limits};
 
@@ -77,6 +80,7 @@ const KIND_HASH: u8 = 1;
 const KIND_SET: u8 = 2;
 const KIND_SORTED_SET: u8 = 3;
 
+const WRITER_COUNT_OFFSET: usize = 18;
 const WRITER_BYTES: usize = 24;
 const OFFSET_BYTES: usize = 4;
 const SLOT_BYTES: usize = 12;
@@ -539,6 +543,18 @@ impl EncodedState {
         self.writers.iter().find(|writer| writer.actor == actor).map(|writer| writer.observed)
     }
 
+    /// Returns `true` if this state includes the write `origin`, whose elements it has therefore either stored or removed.
+    pub(crate) fn has_observed(&self, origin: WriteOrigin) -> bool {
+        let mut writers = self.writers.iter().filter(|writer| writer.observed >= origin.timestamp);
+        writers.any(|writer| writer.actor == origin.actor || writer.actor == EVERY_ACTOR)
+    }
+
+    /// Returns the actors to which the elements of the entries refer, with repetitions. Takes O(n) time for n entries.
+    pub(crate) fn entry_actors(&self) -> impl Iterator<Item = Actor> {
+        let elements = (0..self.len()).filter_map(|index| self.entry(index)).flat_map(raw_elements);
+        elements.flat_map(|raw| raw.writers()).filter_map(|index| Some(self.writers.get(index)?.actor))
+    }
+
     pub(crate) fn clear_entries(&mut self) {
         self.kind = None;
         self.data = Bytes::new();
@@ -646,6 +662,12 @@ pub(crate) fn is_collection(content: &Content) -> bool {
     content.is_crdt() && content.as_body().get(1).is_some_and(|kind| *kind != KIND_NONE)
 }
 
+/// Returns the number of writers that `content` lists, in O(1) time.
+pub(crate) fn writer_count(content: &Content) -> usize {
+    let count = content.as_body().get(WRITER_COUNT_OFFSET..).filter(|_| content.is_crdt());
+    count.and_then(|count| offset(count, 0)).unwrap_or(0)
+}
+
 /// Returns an encoded entry of a patch without its marks, or `None` if the patch has removed the entry.
 pub(crate) fn without_marks(entry: &[u8]) -> Option<&[u8]> {
     let mut rest = entry;
@@ -659,13 +681,7 @@ pub(crate) fn without_marks(entry: &[u8]) -> Option<&[u8]> {
 
 /// Returns `true` if an encoded entry refers only to writer indexes below `limit`.
 pub(crate) fn has_writers_below(entry: &[u8], limit: usize) -> bool {
-    raw_elements(entry).all(|raw| {
-        let count_writer = match raw.value {
-            RawValue::Count { writer, .. } | RawValue::ScoreCount { writer, .. } => writer,
-            _ => raw.writer,
-        };
-        raw.writer.max(count_writer) < limit
-    })
+    raw_elements(entry).flat_map(|raw| raw.writers()).all(|index| index < limit)
 }
 
 fn raw_elements(mut entry: &[u8]) -> impl Iterator<Item = RawElement<'_>> {
@@ -695,6 +711,14 @@ enum RawValue<'a> {
 }
 
 impl<'a> RawElement<'a> {
+    /// Returns the indexes of the writer that created the element, and of the writer that may update it.
+    const fn writers(&self) -> [usize; 2] {
+        match self.value {
+            RawValue::Count { writer, .. } | RawValue::ScoreCount { writer, .. } => [self.writer, writer],
+            _ => [self.writer; 2],
+        }
+    }
+
     #[inline]
     fn parse(input: &mut &'a [u8]) -> Option<Self> {
         let tag = input.try_get_u8().ok()?;

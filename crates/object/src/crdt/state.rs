@@ -15,6 +15,7 @@
 //! only a [patch](crate::crdt::patch).
 
 mod chain;
+pub(crate) mod floor;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -23,7 +24,7 @@ use bytes::Bytes;
 use gramme_base::planted;
 use gramme_vclock::{Actor, Dot};
 
-use crate::crdt::element::{self, Element, ElementValue, Kind, NEVER, WriteOrigin, Writer};
+use crate::crdt::element::{self, EVERY_ACTOR, Element, ElementValue, Kind, NEVER, WriteOrigin, Writer};
 use crate::crdt::layout::{
     self, Cursor, EncodedState, Encoder, entry_name, has_writers_below, without_marks,
 };
@@ -160,9 +161,8 @@ impl CrdtState {
             let copies = selected.iter().map(|(version, elements)| {
                 (version, elements.iter().find(|other| other.is_copy_of(element)))
             });
-            let is_removed = copies.clone().any(|(version, copy)| {
-                copy.is_none() && version.observed(element.origin.actor) >= Some(element.origin.timestamp)
-            });
+            let is_removed =
+                copies.clone().any(|(version, copy)| copy.is_none() && version.has_observed(element.origin));
             if is_removed && !planted!(CrdtKeepRemoved)
                 || merged.iter().any(|other| other.is_copy_of(element))
             {
@@ -522,17 +522,15 @@ impl CrdtState {
         }
     }
 
-    /// Removes the writers to which no element refers, and for which `may_remove` returns `true`.
-    pub(crate) fn remove_idle_writers(&mut self, may_remove: impl Fn(&Writer) -> bool) {
-        if self.writers.iter().any(&may_remove) {
-            self.decode_all();
-            let elements = self.changes.values().flatten().chain(&self.key_elements);
-            let actors = |element: &Element| {
-                [Some(element.origin.actor), element.count_owner().map(|(writer, _)| writer)]
-            };
-            let used: BTreeSet<Actor> = elements.flat_map(actors).flatten().collect();
-            self.writers.retain(|writer| used.contains(&writer.actor) || !may_remove(writer));
-        }
+    /// Removes the writers to which no element refers, and for which `may_remove` returns `true`. Returns the timestamp of
+    /// their latest write, if there are any.
+    fn remove_idle_writers(&mut self, may_remove: impl Fn(&Writer) -> bool) -> Option<Timestamp> {
+        self.writers.iter().any(&may_remove).then_some(())?;
+        self.decode_all();
+        let elements = self.changes.values().flatten().chain(&self.key_elements);
+        let used: BTreeSet<Actor> = elements.flat_map(Element::actors).collect();
+        let idle = self.writers.extract_if(.., |writer| !used.contains(&writer.actor) && may_remove(writer));
+        idle.map(|writer| writer.observed).max()
     }
 
     /// Caps all timestamps at `to`, the timestamp of a new write.
@@ -544,6 +542,8 @@ impl CrdtState {
         }
         self.decode_all();
         self.cleared_before = self.cleared_before.min(WriteOrigin::first_at(to.prev()));
+        // A floor at `to` would remove the elements of concurrent writes.
+        self.writers.retain(|writer| writer.actor != EVERY_ACTOR || writer.observed < to);
         for writer in &mut self.writers {
             writer.observed = writer.observed.min(to);
         }

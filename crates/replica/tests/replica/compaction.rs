@@ -1,12 +1,14 @@
-//! Tests of when a put reads a key from every owner to combine the counts of this node's earlier runs.
+//! Tests of when a put reads a key from every owner to compact the counts and writers of earlier runs.
 
 use bytes::Bytes;
 use gramme_api::{ClientPut, CoordinatorScope};
+use gramme_base::ClusterVersion;
 use gramme_object::{
     Command, CommandContext, CommandOutcome, Freshness, Key, Mutation, NewVersion, Object, TimeBounds,
     Timestamp, WriteOp,
 };
-use gramme_step::{Input, RequestId};
+use gramme_ring::Layout;
+use gramme_step::{Input, RequestId, StoredState};
 use gramme_vclock::{Actor, Dot};
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{ReadReply, ReplicaStatus};
@@ -22,7 +24,10 @@ fn increment(field: u64) -> Command {
 
 /// Returns `object` after an earlier run of this node has incremented its first `fields` with `dot`.
 fn after_earlier_write(object: &Object, dot: Dot, fields: u64) -> Object {
-    let now_ms = WALL_CLOCK_US / 1_000;
+    after_commands(object, dot, WALL_CLOCK_US / 1_000, (0..fields).map(increment).collect())
+}
+
+fn after_commands(object: &Object, dot: Dot, now_ms: u64, commands: Vec<Command>) -> Object {
     let context = CommandContext {
         time: TimeBounds::exact(now_ms),
         new_version: NewVersion { dot, stamp: Timestamp::from_millis(now_ms), random: 0 },
@@ -30,13 +35,14 @@ fn after_earlier_write(object: &Object, dot: Dot, fields: u64) -> Object {
         freshness: Freshness::Partial,
         is_replicated: true,
         stable_before_ms: 0,
+        delivered_before_ms: 0,
         ttl: 0,
         ttl_start_ms: 0,
         max_collection_bytes: 1 << 20,
         max_string_bytes: 1 << 20,
         patches: None,
     };
-    let mutation = Mutation::new(WriteOp::Commands((0..fields).map(increment).collect()));
+    let mutation = Mutation::new(WriteOp::Commands(commands));
     match object.apply_commands(&mutation, context) {
         Ok(CommandOutcome::Changed(result, _)) => result.state,
         other => panic!("{other:?}"),
@@ -109,6 +115,65 @@ fn one_background_read_lets_later_puts_combine_counts() {
         let before = std::mem::replace(&mut bytes, finish_put(&mut harness));
         assert_eq!(bytes < before, has_read, "field {field}: from {before} to {bytes} bytes");
     }
+}
+
+fn add(member: &'static str) -> Command {
+    Command::AddMembers([member.into()].into())
+}
+
+/// Returns a node at `version` with a set that 20 earlier runs have written, from `age_ms` ago on.
+fn with_idle_writers(version: ClusterVersion, age_ms: u64) -> Harness {
+    let mut object = Object::new();
+    for run in 1..=20 {
+        let now_ms = WALL_CLOCK_US / 1_000 - age_ms + run;
+        object = after_commands(&object, Dot::new(Actor(run), 1), now_ms, vec![add("run")]);
+    }
+    let layout = Layout::clone(&with_owners([LOCAL_ID, B, C]).replica.layout()).with_cluster_version(version);
+    let mut harness = start_with_layout(layout, StoredState::default());
+    harness.verify_startup();
+    harness.connect();
+    harness.store_rows([(crdt_key(), Bytes::from(object.encode()))]);
+    harness.now += u64::from(LIMITS.read_repair_window_ms) * 1_000;
+    // All members report that they hold no hints.
+    harness.step(Input::Timer);
+    harness.verify_startup();
+    harness
+}
+
+#[test]
+fn writers_are_dropped_only_after_upgrade_and_once_earlier_writes_are_delivered() {
+    for (version, age_ms, waits) in [
+        (ClusterVersion::SECOND, 60_000, true),
+        (ClusterVersion::SECOND, 20_000, false),
+        (ClusterVersion::FIRST, 60_000, false),
+    ] {
+        let mut harness = with_idle_writers(version, age_ms);
+        harness.put(1, commands(vec![add("new")]));
+        assert_eq!(remote_read(&harness).is_some(), waits, "version {version}, {age_ms} ms");
+        assert!(waits || finish_put(&mut harness) > 21 * 24, "version {version}, {age_ms} ms");
+    }
+}
+
+#[test]
+fn floor_keeps_old_write_that_only_one_owner_has() {
+    let mut harness = with_idle_writers(ClusterVersion::SECOND, 60_000);
+    let stored = harness.objects[&crdt_key()].clone();
+    let old_ms = WALL_CLOCK_US / 1_000 - 90_000;
+    let isolated = after_commands(&Object::new(), Dot::new(Actor(99), 1), old_ms, vec![add("isolated")]);
+    harness.put(1, commands(vec![add("new")]));
+    // The replies differ, so a second round checks whether a version was superseded.
+    while let Some(at) = harness.sent.iter().position(|(.., message)| message.name() == "Read") {
+        let (from, id, PeerMessage::Read(read)) = harness.sent.remove(at) else { panic!("a read") };
+        let row = if from == C { isolated.encode().into() } else { stored.clone() };
+        let reply = ReadReply::new(
+            header(ReplicaStatus::DoneSynced),
+            row.into(),
+            read.extras.map(|_| Box::default()),
+        );
+        harness.step(Input::Message { from, id, message: PeerMessage::ReadReply(reply) });
+    }
+    assert!(finish_put(&mut harness) < 16 * 24);
+    assert_eq!(Object::decode(&harness.objects[&crdt_key()]).expect("an object").collection_len(), Some(3));
 }
 
 #[test]

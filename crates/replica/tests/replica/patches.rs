@@ -91,6 +91,7 @@ impl Remote {
             freshness: Freshness::Quorum,
             is_replicated: true,
             stable_before_ms: 0,
+            delivered_before_ms: 0,
             ttl: 0,
             ttl_start_ms: 0,
             max_collection_bytes: Limits::DEFAULT.collection_bytes,

@@ -36,6 +36,8 @@ const POLL_INTERVAL_US: u64 = 250;
 const MAX_COMPACTED_BYTES: usize = 640;
 /// The time in which all nodes report their state to each other, in microseconds.
 const REPORT_DELAY_US: u64 = 3_000_000;
+/// The time for which nodes assume that a write may be in progress, in microseconds.
+const MAX_WRITE_DELAY_US: u64 = 30_000_000;
 
 impl Cluster {
     pub(super) fn start_crash_loop(&mut self) {
@@ -119,7 +121,8 @@ impl Cluster {
         if !self.owners_of(&key).into_iter().all(|owner| self.add_zero(owner)) {
             return;
         }
-        // The first write of a new actor removes the writers whose counts were taken over.
+        // A later write drops the writers whose counts were taken over, once all earlier writes are known to be delivered.
+        self.run_until(self.now + MAX_WRITE_DELAY_US);
         self.kill(node);
         self.start(node);
         self.run_until(self.now + REPORT_DELAY_US);
