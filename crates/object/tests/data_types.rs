@@ -61,6 +61,7 @@ impl Replicas {
             max_string_bytes: self.max_bytes.unwrap_or(1_000),
             patches: self.has_patches.then_some(PatchPolicy {
                 min_base_bytes: 0,
+                max_repeated_writers: 1,
                 absorb_percent: self.absorb_percent,
                 leads: at == 0 || !self.keeps_several_bases,
                 ..PatchPolicy::DEFAULT
@@ -271,6 +272,30 @@ fn patch_encoding_matches_golden_file() {
     assert_eq!(decoded.clone().complete(&Object::new(), |_| false), Err(decoded.withheld().collect()));
     assert!(decoded.clone().complete(&Object::new(), |_| true).is_ok_and(|rest| rest.has_only_patches()));
     assert_eq!(decoded.complete(&object, |_| false), Ok(object));
+}
+
+/// Replicas of a set in which each of `members` was added by another run, and whose writes then create patches.
+fn with_writer_per_member(members: usize) -> Replicas {
+    let runs: String = (1..=members).map(|member| format!("0 restart now,0 sadd {member},")).collect();
+    let folding = Replicas { absorb_percent: usize::MAX, max_bytes: Some(1 << 20), ..with_patches() };
+    Replicas { absorb_percent: 50, ..play_on(folding, &format!("{runs}1 merge 0,2 merge 0")) }
+}
+
+#[test]
+fn encoding_of_patch_that_omits_writers_matches_golden_file() {
+    let object = play_on(with_writer_per_member(3), "1 srem 2").merged();
+    assert!(object.has_patch());
+    let hex: String = object.encode().iter().map(|byte| format!("{byte:02x}")).collect();
+    assert_eq!(hex, include_str!("golden/patch-2.hex").trim());
+}
+
+#[test]
+fn patch_that_omits_writers_keeps_its_removals_beside_concurrent_fold() {
+    let start = Replicas { absorb_percent: 400, ..with_writer_per_member(100) };
+    let patched = play_on(start, "1 srem 2,1 srem 3,1 sadd 4,1 srem 4");
+    assert!(patched.objects[1].has_patch());
+    let folded = play_on(Replicas { has_patches: false, ..patched }, "2 srem 8");
+    assert_eq!(render_visible(&folded.merged(), 100).split(' ').count(), 96);
 }
 
 #[test]

@@ -15,13 +15,19 @@ use rand::{RngExt, SeedableRng};
 /// A key with one writer.
 struct Writer {
     object: Object,
+    actor: Actor,
     writes: u64,
     max_bytes: usize,
 }
 
 impl Writer {
     fn new(fill: Command) -> Self {
-        let mut writer = Self { object: Object::new(), writes: 0, max_bytes: limits::MAX_COLLECTION_BYTES };
+        let mut writer = Self {
+            object: Object::new(),
+            actor: Actor(1),
+            writes: 0,
+            max_bytes: limits::MAX_COLLECTION_BYTES,
+        };
         writer.write(fill).expect("fill the collection");
         writer
     }
@@ -31,7 +37,7 @@ impl Writer {
         CommandContext {
             time: TimeBounds::exact(100),
             new_version: NewVersion {
-                dot: Dot::new(Actor(1), self.writes + 1),
+                dot: Dot::new(self.actor, self.writes + 1),
                 stamp: Timestamp::from_millis(100),
                 random: 0,
             },
@@ -283,6 +289,48 @@ fn only_one_writer_folds_large_concurrent_bases() {
     both.merge(&write(&writer.object, Dot::new(Actor(2), 1), false));
     assert!(write(&both, Dot::new(Actor(2), 3), true).has_patch());
     assert_eq!(both.active_writers(1_500, |_| false).len(), 2, "a base takes time to arrive");
+}
+
+#[test]
+fn size_of_patch_does_not_grow_with_restarts() {
+    let score = |number| Command::set_scores(vec![(name(number), Score::from(0))]);
+    let member = |number| Command::AddMembers([name(number)].into());
+    let field = |number| Command::SetFields([(name(number), name(0))].into());
+    let writes: [(Command, &dyn Fn(i32) -> Command); 3] = [
+        (Command::set_scores((0..5_000).map(|number| (name(number), Score::from(1))).collect()), &score),
+        (Command::AddMembers((0..5_000).map(name).collect()), &member),
+        (Command::SetFields((0..5_000).map(|number| (name(number), name(1))).collect()), &field),
+    ];
+    for (fill, write) in writes {
+        for adds_members in [false, true] {
+            let mut writer = Writer::new(fill.clone());
+            let mut largest = 0;
+            for run in 1..=200 {
+                writer.actor = Actor(writer.actor.0 + 1);
+                // The first write of a run may absorb lower layers.
+                writer.write(write(if adds_members { -run } else { 0 })).expect("write a member");
+                writer.write(write(0)).expect("write a member");
+                largest = largest.max(writer.write(write(0)).expect("write a member"));
+            }
+            assert!(largest < 1_300, "{largest} bytes");
+            assert!(writer.object.has_consistent_order());
+        }
+    }
+}
+
+/// The size limit must not depend on whether a write happens to fold.
+#[test]
+fn size_of_collection_includes_writers_that_patch_omits() {
+    let mut writer = board(1_000);
+    for run in 2..40 {
+        writer.actor = Actor(run);
+        let command = Command::set_scores(vec![(name(-(run as i32)), Score::from(0))]);
+        let context = CommandContext { patches: None, ..writer.context() };
+        let whole = writer.object.apply_commands(&mutation(vec![command.clone()]), context);
+        let Ok(CommandOutcome::Changed(whole, _)) = whole else { panic!("the key should change") };
+        writer.write(command).expect("add a member");
+        assert_eq!(writer.object.collection_bytes(), whole.state.collection_bytes());
+    }
 }
 
 /// Both sides of a network partition may have filled the collection, and the error advises to remove members.

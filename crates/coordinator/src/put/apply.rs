@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use gramme_api::{CoordinatorScope, HashedKey};
-use gramme_base::{debug_panic, planted};
+use gramme_base::{ClusterVersion, debug_panic, planted};
 use gramme_cluster::{ClusterState, MAX_WRITE_DELAY_MS};
 use gramme_gossip::MemberState;
 use gramme_object::{
@@ -127,6 +127,10 @@ fn patch_policy(
         min_base_bytes: cx.limits.patch_base_bytes,
         absorb_percent: cx.limits.absorb_percent,
         max_total_bytes: limits::max_layer_bytes(cx.limits.collection_bytes),
+        max_repeated_writers: match cluster.map.layout().cluster_version() >= ClusterVersion::SECOND {
+            true => PatchPolicy::DEFAULT.max_repeated_writers,
+            false => usize::MAX,
+        },
         leads: !writers
             .any(|node| node != local_id && is_preferred_owner(cluster, local_id, node, hashed_key)),
     }

@@ -121,6 +121,7 @@ fn next_member<'a>(columns: &mut impl Iterator<Item = Column<'a>>) -> Option<Mem
 /// Encodes a patch that applies `updates` to `chain`, and takes the place of all but its first `kept` layers.
 ///
 /// The elements of each update must end with a mark, and the writers of `encoder` must start with those of the chain.
+/// It must list those of the absorbed layers and of the updates.
 /// Takes O(p log p + u log n) time for p absorbed entries and u updates.
 pub(crate) fn encode_patch(
     mut encoder: Encoder<'_>,

@@ -6,7 +6,7 @@
 //!
 //! ```text
 //! state   = u8 form | u8 kind | u64 cleared timestamp | u64 cleared actor
-//!           | u32 writers | (u64 actor, u64 node, u64 observed)*
+//!           | u32 writers | (u64 actor, u64 node, u64 observed)* | with form 4: u32 all writers, u32 index of each writer
 //!           | element* | entry* | order | u32 offset of each entry | u32 entries
 //! entry   = bytes name | element+
 //! element = u8 tag | varint writer index | u64 timestamp | with tag bit 7: (u64, u64) anchor | data
@@ -38,6 +38,7 @@
 //! | 1 | [patch](crate::crdt::patch) | own `slot`s, `slot`s beneath, `u32` number of each, the parent's dot, `totals` |
 //! | 2 | [excerpt](crate::crdt::excerpt) | `u32` rank of each entry, or `u32::MAX` if it is not needed, `totals` |
 //! | 3 | base | `u32` entry indexes in order of score |
+//! | 4 | patch that omits writers, from cluster version 2 on | As for a patch |
 //!
 //! Fixed-width numbers are little-endian, and varints are LEB128. Writers are in order of first use, so that
 //! adding one does not change the indexes in existing entries. From cluster version 2 on, a writer with the actor 0 holds the
@@ -74,6 +75,7 @@ const FORM_WHOLE: u8 = 0;
 const FORM_PATCH: u8 = 1;
 const FORM_EXCERPT: u8 = 2;
 const FORM_BASE: u8 = 3;
+const FORM_SPARSE_PATCH: u8 = 4;
 
 const KIND_NONE: u8 = 0;
 const KIND_HASH: u8 = 1;
@@ -152,6 +154,26 @@ pub(crate) struct Slot {
     pub(crate) index: u32,
 }
 
+/// The writers that a patch lists, if it omits others. Its elements use indexes among all writers.
+#[derive(Clone, Debug)]
+pub(crate) struct WriterSubset {
+    /// The number of all writers.
+    total: u32,
+    /// The index of each listed writer, in ascending order.
+    indexes: Vec<u32>,
+}
+
+impl WriterSubset {
+    fn parse(input: &mut &[u8], listed: usize) -> Option<Self> {
+        let total = input.try_get_u32_le().ok()?;
+        let (indexes, _) = input.split_off(..listed * OFFSET_BYTES)?.as_chunks();
+        let indexes: Vec<u32> = indexes.iter().copied().map(u32::from_le_bytes).collect();
+        let is_valid = indexes.iter().chain([&total]).is_sorted_by(|one, next| one < next)
+            && u64::from(total) <= limits::MAX_STORED_OBJECT_BYTES / WRITER_BYTES as u64;
+        is_valid.then_some(Self { total, indexes })
+    }
+}
+
 /// The dot of a state that is not a stored version.
 pub(crate) const NO_DOT: Dot = Dot::new(Actor(0), 0);
 
@@ -162,7 +184,9 @@ pub(crate) struct EncodedState {
     pub(crate) form: Form,
     /// All writes that precede this one are deleted.
     pub(crate) cleared_before: WriteOrigin,
+    /// The listed writers, which are all writers unless there is a `subset`.
     pub(crate) writers: Vec<Writer>,
+    subset: Option<Box<WriterSubset>>,
     /// The elements of the key itself: its string, counts and deadline.
     pub(crate) key_elements: Vec<Element>,
     /// The data type of the entries, or `None` if a whole state has none.
@@ -181,6 +205,7 @@ impl EncodedState {
             form: Form::Whole,
             cleared_before,
             writers,
+            subset: None,
             key_elements,
             kind: None,
             data: Bytes::new(),
@@ -196,7 +221,7 @@ impl EncodedState {
     pub(crate) fn validate(content: Content, is_excerpt: bool) -> Result<Content, DecodeError> {
         let body = content.body();
         if let [form, kind, ..] = body[..]
-            && (form > FORM_BASE || kind > KIND_SORTED_SET)
+            && (form > FORM_SPARSE_PATCH || kind > KIND_SORTED_SET)
         {
             return Err(DecodeError::UnsupportedVersion(form.max(kind)));
         }
@@ -251,6 +276,7 @@ impl EncodedState {
         let (mut data, entries) = body.split_last_chunk::<4>()?;
         let offsets = take_last(&mut data, u32::from_le_bytes(*entries) as usize, OFFSET_BYTES)?;
         let [form, kind] = *data.first_chunk()?;
+        let is_sparse = form == FORM_SPARSE_PATCH;
         let (form, order) = match form {
             FORM_WHOLE => (Form::Whole, &[][..]),
             _ => parse_order(&mut data, form, offsets.len() / OFFSET_BYTES)?,
@@ -271,6 +297,10 @@ impl EncodedState {
             node: writer.get_u64_le(),
             observed: Timestamp(writer.get_u64_le()),
         });
+        let subset = match is_sparse {
+            true => Some(Box::new(WriterSubset::parse(&mut input, writers.len())?)),
+            false => None,
+        };
         let data = body.slice_ref(data);
         let offsets = body.slice_ref(offsets);
         let state = Self {
@@ -278,6 +308,7 @@ impl EncodedState {
             form,
             cleared_before,
             writers: writers.collect(),
+            subset,
             key_elements: Vec::new(),
             kind,
             data,
@@ -337,18 +368,18 @@ impl EncodedState {
 
     /// Returns `true` if an element's writers exist, and it may appear in a value of type `kind`.
     fn is_valid(&self, raw: &RawElement<'_>, kind: Kind) -> bool {
-        self.writers.get(raw.writer).is_some_and(|writer| raw.timestamp <= writer.observed)
+        self.writer(raw.writer).is_some_and(|writer| raw.timestamp <= writer.observed)
             && match raw.value {
                 RawValue::String(_) | RawValue::Extended(..) => kind == Kind::String,
                 RawValue::Count { writer, .. } => {
-                    matches!(kind, Kind::String | Kind::Hash) && writer < self.writers.len()
+                    matches!(kind, Kind::String | Kind::Hash) && self.writer(writer).is_some()
                 }
                 RawValue::Field(_) => kind == Kind::Hash,
                 RawValue::Member => kind == Kind::Set,
                 RawValue::Mark => kind != Kind::String,
                 RawValue::Score { .. } => kind == Kind::SortedSet,
                 RawValue::ScoreCount { writer, total, .. } => {
-                    kind == Kind::SortedSet && writer < self.writers.len() && total.is_finite()
+                    kind == Kind::SortedSet && self.writer(writer).is_some() && total.is_finite()
                 }
                 RawValue::CounterReset(expires_at) | RawValue::Deadline { expires_at, .. } => {
                     kind == Kind::String && (expires_at <= limits::MAX_EXPIRY_MS || expires_at == NEVER)
@@ -357,7 +388,7 @@ impl EncodedState {
     }
 
     fn resolve(&self, raw: &RawElement<'_>) -> Option<Element> {
-        let actor = |index: usize| self.writers.get(index).map(|writer| writer.actor);
+        let actor = |index: usize| self.writer(index).map(|writer| writer.actor);
         let value = match raw.value {
             RawValue::String(bytes) => ElementValue::String(Content::from_bytes(self.share(bytes)).ok()?),
             RawValue::Extended(union, bytes) => {
@@ -378,6 +409,26 @@ impl EncodedState {
         };
         let origin = WriteOrigin { timestamp: raw.timestamp, actor: actor(raw.writer)? };
         Some(Element { origin, anchor: raw.anchor.unwrap_or(origin), value })
+    }
+
+    /// Returns the writer to which elements refer as `index`, unless this state omits it.
+    #[inline]
+    fn writer(&self, index: usize) -> Option<&Writer> {
+        match &self.subset {
+            Some(subset) => self.writers.get(subset.indexes.binary_search(&index.try_into().ok()?).ok()?),
+            None => self.writers.get(index),
+        }
+    }
+
+    /// Returns the number of writers, including those that a patch omits.
+    pub(crate) fn total_writers(&self) -> usize {
+        self.subset.as_ref().map_or(self.writers.len(), |subset| subset.total as usize)
+    }
+
+    /// Returns the size of the listed writers in bytes.
+    pub(crate) fn writer_bytes(&self) -> usize {
+        let subset_bytes = self.subset.as_ref().map_or(0, |subset| (1 + subset.indexes.len()) * OFFSET_BYTES);
+        self.writers.len() * WRITER_BYTES + subset_bytes
     }
 
     /// Returns the number of entries.
@@ -404,9 +455,14 @@ impl EncodedState {
 
     /// Returns `true` if this is a patch whose parent is `other`. The writer indexes of `other` are then valid here.
     pub(crate) fn rests_on(&self, other: &Self) -> bool {
+        let index = |at: usize| self.subset.as_ref().map_or(at, |subset| subset.indexes[at] as usize);
+        let is_same = |(at, ours): (usize, &Writer)| {
+            other.writer(index(at)).is_none_or(|theirs| theirs.actor == ours.actor)
+        };
         matches!(self.form, Form::Patch { parent, .. } if parent == other.dot)
-            && other.writers.len() <= self.writers.len()
-            && other.writers.iter().zip(&self.writers).all(|(theirs, ours)| theirs.actor == ours.actor)
+            && other.total_writers() <= self.total_writers()
+            && (other.total_writers()..self.total_writers()).all(|added| self.writer(added).is_some())
+            && self.writers.iter().enumerate().all(is_same)
     }
 
     /// Returns the approximate encoded size in bytes.
@@ -425,7 +481,8 @@ impl EncodedState {
 
     /// Returns the size that this layer and those beneath it would have as one whole state, in bytes.
     pub(crate) fn live_bytes(&self) -> usize {
-        self.header_bytes() + self.totals().bytes as usize + OFFSET_BYTES
+        let writer_bytes = self.total_writers() * WRITER_BYTES;
+        self.header_bytes() + writer_bytes + self.totals().bytes as usize + OFFSET_BYTES - self.writer_bytes()
     }
 
     /// Returns the numbers of the slots of one order.
@@ -552,7 +609,7 @@ impl EncodedState {
     /// Returns the actors to which the elements of the entries refer, with repetitions. Takes O(n) time for n entries.
     pub(crate) fn entry_actors(&self) -> impl Iterator<Item = Actor> {
         let elements = (0..self.len()).filter_map(|index| self.entry(index)).flat_map(raw_elements);
-        elements.flat_map(|raw| raw.writers()).filter_map(|index| Some(self.writers.get(index)?.actor))
+        elements.flat_map(|raw| raw.writers()).filter_map(|index| Some(self.writer(index)?.actor))
     }
 
     pub(crate) fn clear_entries(&mut self) {
@@ -594,7 +651,7 @@ fn parse_order<'a>(data: &mut &'a [u8], form: u8, entries: usize) -> Option<(For
             let totals = Totals::parse(take_last(data, 1, TOTALS_BYTES)?)?;
             Some((Form::Excerpt(totals), take_last(data, entries, OFFSET_BYTES)?))
         }
-        FORM_PATCH => {
+        FORM_PATCH | FORM_SPARSE_PATCH => {
             let mut trailer = take_last(data, 1, PATCH_TRAILER_BYTES)?;
             let own_slots = trailer.get_u32_le();
             let slots = own_slots.checked_add(trailer.get_u32_le())?;
@@ -654,7 +711,7 @@ pub(crate) fn entry_name(mut entry: &[u8]) -> &[u8] {
 
 /// Returns `true` if `content` is a patch.
 pub(crate) fn is_patch(content: &Content) -> bool {
-    content.is_crdt() && content.as_body().first() == Some(&FORM_PATCH)
+    content.is_crdt() && matches!(content.as_body().first(), Some(&(FORM_PATCH | FORM_SPARSE_PATCH)))
 }
 
 /// Returns `true` if `content` is the state or a patch of a hash, set or sorted set.
@@ -662,10 +719,12 @@ pub(crate) fn is_collection(content: &Content) -> bool {
     content.is_crdt() && content.as_body().get(1).is_some_and(|kind| *kind != KIND_NONE)
 }
 
-/// Returns the number of writers that `content` lists, in O(1) time.
-pub(crate) fn writer_count(content: &Content) -> usize {
-    let count = content.as_body().get(WRITER_COUNT_OFFSET..).filter(|_| content.is_crdt());
-    count.and_then(|count| offset(count, 0)).unwrap_or(0)
+/// Returns the number of writers of a CRDT state in O(1) time, or `None` if `content` is a plain string.
+pub(crate) fn writer_count(content: &Content) -> Option<usize> {
+    let body = content.is_crdt().then(|| content.as_body())?;
+    let mut input = body.get(WRITER_COUNT_OFFSET..)?;
+    let listed = input.try_get_u32_le().ok()? as usize;
+    if body[0] == FORM_SPARSE_PATCH { offset(input.get(listed * WRITER_BYTES..)?, 0) } else { Some(listed) }
 }
 
 /// Returns an encoded entry of a patch without its marks, or `None` if the patch has removed the entry.
@@ -764,6 +823,7 @@ impl<'a> RawElement<'a> {
 /// A builder of an encoded CRDT state, to which entries must be added in ascending order of name.
 pub(crate) struct Encoder<'a> {
     writers: &'a [Writer],
+    omits_writers: bool,
     out: Vec<u8>,
     offsets: Vec<u8>,
 }
@@ -777,17 +837,34 @@ impl<'a> Encoder<'a> {
         key_elements: &[Element],
         capacity: usize,
     ) -> Self {
+        Self::listing(cleared_before, writers, None, key_elements, capacity)
+    }
+
+    /// Starts a state as [`Self::new`] does. If `listed` has ascending indexes, it must be a patch, and omits the other writers.
+    pub(crate) fn listing(
+        cleared_before: WriteOrigin,
+        writers: &'a [Writer],
+        listed: Option<&[usize]>,
+        key_elements: &[Element],
+        capacity: usize,
+    ) -> Self {
+        let listed = listed.filter(|listed| listed.len() < writers.len());
         let mut out = Vec::with_capacity(capacity);
         // `finish` fills in the form and the kind.
         out.put_bytes(0, CONTENT_PREFIX_BYTES + 2);
         put_origin(&mut out, cleared_before);
-        out.put_u32_le(writers.len() as u32);
-        for writer in writers {
+        let count = listed.map_or(writers.len(), <[_]>::len);
+        out.put_u32_le(count as u32);
+        for writer in (0..count).map(|at| &writers[listed.map_or(at, |listed| listed[at])]) {
             for part in [writer.actor.0, writer.node, writer.observed.0] {
                 out.put_u64_le(part);
             }
         }
-        let mut encoder = Self { writers, out, offsets: Vec::new() };
+        if let Some(listed) = listed {
+            out.put_u32_le(writers.len() as u32);
+            out.extend(listed.iter().flat_map(|index| (*index as u32).to_le_bytes()));
+        }
+        let mut encoder = Self { writers, omits_writers: listed.is_some(), out, offsets: Vec::new() };
         for element in key_elements {
             encoder.put_element(element);
         }
@@ -910,10 +987,11 @@ impl<'a> Encoder<'a> {
         self.out.put_u64_le(parent.actor.0);
         self.out.put_u64_le(parent.counter);
         totals.put(&mut self.out);
+        let form = if self.omits_writers { FORM_SPARSE_PATCH } else { FORM_PATCH };
         let mut encoded = self.end(kind);
         // The cache counts only the length of a layer.
         encoded.shrink_to_fit();
-        into_content(encoded, FORM_PATCH)
+        into_content(encoded, form)
     }
 
     /// Completes an excerpt, given the rank of each entry.
@@ -1046,9 +1124,16 @@ mod tests {
         let body = encode(Kind::Set, &["a"], &ElementValue::Member);
         let tag = 22 + WRITER_BYTES + 2;
         assert_eq!(body[tag], TAG_MEMBER);
-        for (at, reserved) in
-            [(0, FORM_PATCH), (0, FORM_EXCERPT), (0, FORM_BASE), (0, 4), (1, 4), (tag, TAG_MARK), (tag, 9)]
-        {
+        for (at, reserved) in [
+            (0, FORM_PATCH),
+            (0, FORM_EXCERPT),
+            (0, FORM_BASE),
+            (0, 4),
+            (0, 5),
+            (1, 4),
+            (tag, TAG_MARK),
+            (tag, 9),
+        ] {
             let mut body = body.clone();
             body[at] = reserved;
             assert!(!is_valid(&body), "byte {at} is {reserved}");
@@ -1089,6 +1174,19 @@ mod tests {
         let end = body.len() - 2 * OFFSET_BYTES;
         body[end - 8..end].copy_from_slice(&f64::NAN.to_le_bytes());
         assert!(!is_valid(&body));
+    }
+
+    #[test]
+    fn patch_must_list_writers_of_its_elements_in_order() {
+        let writers = [8, 9, ORIGIN.actor.0].map(|actor| Writer { actor: Actor(actor), ..WRITERS[0] });
+        for (listed, expected) in
+            [(&[2][..], true), (&[0, 2], true), (&[0, 1], false), (&[2, 0], false), (&[2, 2], false)]
+        {
+            let mut encoder = Encoder::listing(ORIGIN, &writers, Some(listed), &[], 0);
+            encoder.put_entry(b"a", &[Element::new(ORIGIN, ElementValue::Mark)]);
+            let patch = encoder.finish_patch(Kind::Set, NO_DOT, Totals::default(), Vec::new(), Vec::new());
+            assert_eq!(is_valid(patch.as_body()), expected, "{listed:?}");
+        }
     }
 
     #[test]

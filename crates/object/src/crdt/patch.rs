@@ -8,7 +8,7 @@
 //! # Design
 //!
 //! A write to a large collection creates a *patch*, and keeps a whole version, the *base*, and earlier patches as siblings.
-//! These are the collection's *layers*. A patch has the key's own elements, all writers, and the changed entries. It
+//! These are the collection's *layers*. A patch has the key's own elements and the changed entries. It
 //! *absorbs* the top layers that are not much larger than itself, so the sizes fall geometrically, there are O(log n)
 //! layers, and an entry is rewritten O(log n) times. Absorbing the base is a *fold*.
 //!
@@ -21,10 +21,13 @@
 //! superseded them, and so a patch remains valid beside a concurrent fold. Each entry of a patch has a *mark*, which is an
 //! element like any other. It keeps a removed entry in the patch until a base has observed the removal.
 //!
-//! There is one difference. A whole version also discards the counts that a concurrent assignment hides in entries
+//! A patch may omit the writers that its parent has, unless they wrote an element that it has or removes. Each removal is then
+//! still recorded by the patch that made it, or by the version that has superseded that patch.
+//!
+//! One result differs from that of a whole version, which also discards the counts that a concurrent assignment hides in entries
 //! that the write does not change. With several bases, a patch leaves that to the next fold.
 
-use crate::crdt::layout::{EncodedState, is_patch};
+use crate::crdt::layout::is_patch;
 use crate::{Object, Sibling, limits};
 
 /// The conditions under which a write creates a patch instead of a whole version, and absorbs earlier layers.
@@ -36,6 +39,8 @@ pub struct PatchPolicy {
     pub absorb_percent: usize,
     /// The size that all layers may have together, in bytes.
     pub max_total_bytes: usize,
+    /// The number of writers up to which a patch lists all of them. It must be `usize::MAX` before cluster version 2.
+    pub max_repeated_writers: usize,
     /// Whether the write absorbs all loose patches, and folds concurrent bases. Other writes absorb only half as much.
     ///
     /// If all concurrent writers did this, each would keep resending the entries of the others. It is safe if they do.
@@ -48,13 +53,14 @@ impl PatchPolicy {
         min_base_bytes: 4 << 10,
         absorb_percent: 400,
         max_total_bytes: limits::max_layer_bytes(limits::MAX_COLLECTION_BYTES),
+        max_repeated_writers: 4,
         leads: true,
     };
 
-    /// Returns `true` if a write that holds `bytes` of entries absorbs `layer`.
-    pub(crate) fn absorbs(self, bytes: usize, layer: &EncodedState) -> bool {
+    /// Returns `true` if a write that holds `bytes` of entries absorbs a layer of `layer_bytes`.
+    pub(crate) fn absorbs(self, bytes: usize, layer_bytes: usize) -> bool {
         let percent = if self.leads { self.absorb_percent } else { self.absorb_percent / 2 };
-        layer.entry_bytes() <= (self.min_base_bytes / 4).max(bytes.saturating_mul(percent) / 100)
+        layer_bytes <= (self.min_base_bytes / 4).max(bytes.saturating_mul(percent) / 100)
     }
 }
 

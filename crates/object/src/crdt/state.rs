@@ -126,7 +126,8 @@ impl CrdtState {
             by_length.then_with(|| other.writers.iter().map(actor).cmp(one.writers.iter().map(actor)))
         });
         state.chain = chain::arrange(&mut versions);
-        let (before, rest) = versions.split_at(state.chain.end.saturating_sub(1));
+        // A patch lists the writers that it adds in order of their indexes, so the chain is merged from its base upward.
+        let (before, rest) = versions.split_at(state.chain.start);
         state.writers = rest.first().map(|first| first.writers.clone()).unwrap_or_default();
         for writer in rest.iter().skip(1).chain(before).flat_map(|version| &version.writers) {
             state.observe(*writer);

@@ -177,6 +177,22 @@ fn floor_keeps_old_write_that_only_one_owner_has() {
 }
 
 #[test]
+fn patch_omits_writers_only_after_upgrade() {
+    for (version, lists_all) in [(ClusterVersion::FIRST, true), (ClusterVersion::SECOND, false)] {
+        let mut harness = with_idle_writers(version, 20_000);
+        let members = (0..MANY_FIELDS).map(|number| format!("member {number}").into());
+        for (request, command) in [(1, Command::AddMembers(members.collect())), (2, add("new"))] {
+            harness.put(request, commands(vec![command]));
+            finish_put(&mut harness);
+        }
+        let object = Object::decode(&harness.objects[&crdt_key()]).expect("an object");
+        let patch = object.versions().values().find(|sibling| sibling.is_patch()).expect("a patch");
+        let bytes = patch.content.as_ref().expect("a value").as_bytes().len();
+        assert_eq!(bytes > 21 * 24, lists_all, "version {version}: {bytes} bytes");
+    }
+}
+
+#[test]
 fn background_read_leaves_memory_to_clients() {
     let mut harness = restarted(CoordinatorScope::Zone, 1, MANY_FIELDS);
     let value = "v".repeat(LIMITS.in_flight_bytes as usize / 256);

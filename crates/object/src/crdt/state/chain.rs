@@ -8,13 +8,13 @@ use std::ops::Range;
 
 use bytes::Bytes;
 use gramme_base::planted;
-use gramme_vclock::Dot;
+use gramme_vclock::{Actor, Dot};
 
 use super::{CrdtState, last_write};
 use crate::Content;
 use crate::crdt::element::{Element, ElementValue, WriteOrigin, Writer};
 use crate::crdt::layers::{self, Layers};
-use crate::crdt::layout::{self, EncodedState, Form};
+use crate::crdt::layout::{self, EncodedState, Encoder, Form};
 use crate::crdt::patch::PatchPolicy;
 
 /// The number of patches beyond which a write absorbs them whatever their size.
@@ -200,7 +200,7 @@ impl CrdtState {
         let mut bytes: usize = updates.iter().map(|(name, elements)| estimated_bytes(name, elements)).sum();
         let chain = &mut view.layers.0;
         let mut kept = chain.len();
-        while kept > view.fixed && PatchPolicy::DEFAULT.absorbs(bytes, &chain[kept - 1]) {
+        while kept > view.fixed && PatchPolicy::DEFAULT.absorbs(bytes, chain[kept - 1].entry_bytes()) {
             kept -= 1;
             bytes += chain[kept].entry_bytes();
         }
@@ -244,9 +244,12 @@ impl CrdtState {
         }
         let mut patches = self.patches().len();
         let mut try_absorb = |layer: &EncodedState, is_required: bool| {
-            let is_absorbed = is_required || patches >= MAX_PATCHES || policy.absorbs(bytes, layer);
+            // Otherwise a small top layer would collect the writers of all runs that have changed its members.
+            let has_costly_writers = layer.is_patch() && layer.writers.len() > policy.max_repeated_writers;
+            let layer_bytes = layer.entry_bytes() + if has_costly_writers { layer.writer_bytes() } else { 0 };
+            let is_absorbed = is_required || patches >= MAX_PATCHES || policy.absorbs(bytes, layer_bytes);
             if is_absorbed {
-                bytes += layer.entry_bytes();
+                bytes += layer_bytes;
                 patches -= usize::from(layer.is_patch());
             }
             is_absorbed
@@ -294,13 +297,50 @@ impl CrdtState {
                 updates.insert(name, with_mark(elements.clone(), origin));
             }
         }
-        let patch = layers::encode_patch(self.encoder(bytes), self.entry_kind, chain, kept, &updates);
+        let listed = (self.writers.len() > policy.max_repeated_writers).then(|| {
+            let superseded = absorbed.iter().chain(loose.iter().copied());
+            self.listed_writers(origin.actor, &chain[kept - 1], superseded, &updates)
+        });
+        let encoder = Encoder::listing(
+            self.cleared_before,
+            &self.writers,
+            listed.as_deref(),
+            &self.key_elements,
+            bytes + 128,
+        );
+        let patch = layers::encode_patch(encoder, self.entry_kind, chain, kept, &updates);
         let is_superseded = |version: &EncodedState| {
             absorbed.iter().chain(loose.iter().copied()).any(|other| other.dot == version.dot)
                 || planted!(PatchKeepOnlyBases) && version.is_patch()
         };
         let remaining = self.versions.iter().filter(|version| !is_superseded(version));
         Some((patch, remaining.map(|version| version.dot).collect()))
+    }
+
+    /// Returns the indexes of the writers that a patch by `actor` on `parent` must list.
+    ///
+    /// A concurrent fold may supersede the layers beneath the patch. The patch must then still show that it has observed
+    /// each element that it has removed, and each element that the `superseded` patches have removed.
+    fn listed_writers<'a>(
+        &self,
+        actor: Actor,
+        parent: &EncodedState,
+        superseded: impl Iterator<Item = &'a EncodedState>,
+        updates: &BTreeMap<&[u8], Vec<Element>>,
+    ) -> Vec<usize> {
+        let inherited = superseded.flat_map(|patch| &patch.writers);
+        let mut actors: BTreeSet<Actor> = inherited.map(|writer| writer.actor).chain([actor]).collect();
+        // All other elements of the patch come from one of the versions.
+        for version in &self.versions {
+            let entries = updates.keys().filter_map(|name| version.find(name));
+            actors.extend(
+                entries.flat_map(|entry| version.elements(entry)).flat_map(|element| element.actors()),
+            );
+            actors.extend(version.key_elements.iter().flat_map(Element::actors));
+        }
+        let is_listed =
+            |index: &usize| *index >= parent.total_writers() || actors.contains(&self.writers[*index].actor);
+        (0..self.writers.len()).filter(is_listed).collect()
     }
 
     /// Returns `true` if the layers give the same members and ranks as merging every entry.

@@ -38,7 +38,7 @@ impl Object {
     #[must_use]
     pub fn has_many_writers(&self) -> bool {
         let mut contents = self.versions().values().filter_map(|sibling| sibling.content.as_ref());
-        contents.any(|content| writer_count(content) >= MAX_WRITERS)
+        contents.any(|content| writer_count(content) >= Some(MAX_WRITERS))
     }
 }
 
