@@ -318,6 +318,18 @@ fn size_of_patch_does_not_grow_with_restarts() {
     }
 }
 
+#[test]
+fn garbage_collection_shortens_context_of_layers() {
+    let mut writer = board(1_000);
+    for run in 2..20 {
+        writer.actor = Actor(run);
+        writer.write(Command::increment_score(name(0), Score::from(1))).expect("increment a score");
+    }
+    let collected = writer.object.gc_crdt(200);
+    assert!(collected.has_patch() && collected.siblings() == writer.object.siblings());
+    assert_eq!(collected.context().len(), collected.siblings().len());
+}
+
 /// The size limit must not depend on whether a write happens to fold.
 #[test]
 fn size_of_collection_includes_writers_that_patch_omits() {

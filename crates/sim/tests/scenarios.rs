@@ -541,6 +541,26 @@ fn very_slow_script_is_not_lost_below_floor() {
     assert_texts(&mut cluster, 0..3, "key", &["run", "script"]);
 }
 
+/// Tombstone GC waits until a key is quiet, and this one never is.
+#[test]
+fn context_of_frequently_written_key_does_not_grow_with_restarts() {
+    let mut cluster = Scenario::crdts(3).without_routing();
+    let write_for_half_a_minute = |cluster: &mut Scenario| {
+        for number in 0..300 {
+            assert_written(cluster, number % 3, "key", put_text("v"));
+            cluster.wait(100_000);
+        }
+        [0, 1, 2].map(|node| stored_bytes(cluster, node))
+    };
+    let before = write_for_half_a_minute(&mut cluster);
+    for node in (0..3).cycle().take(30) {
+        restart(&mut cluster, node);
+        assert_written(&mut cluster, node, "key", put_text("v"));
+    }
+    let after = write_for_half_a_minute(&mut cluster);
+    assert!(after.iter().all(|bytes| *bytes <= before[0] + 16), "from {before:?} to {after:?} bytes");
+}
+
 /// Restarts node 0 in isolation, from a snapshot in which `keys` have a `value` that was since deleted and collected.
 fn roll_back_deletes(cluster: &mut Scenario, keys: &[&str], value: &WriteOp) {
     for key in keys {

@@ -176,7 +176,7 @@ impl Object {
     /// deleted or expired by `stable_before`.
     ///
     /// All writes up to `stable_before` (in Unix milliseconds) must have been received. If several versions
-    /// still contribute to the value, they are kept until the next write merges them.
+    /// still contribute to the value, they are kept until the next write merges them. The context shrinks to their dots.
     #[must_use]
     pub fn gc_crdt(&self, stable_before: u64) -> Self {
         if planted!(CrdtPartialGc) {
@@ -193,10 +193,7 @@ impl Object {
                 EncodedState::from_sibling(*dot, sibling).has_writes_from(cleared_before)
             });
         }
-        if remaining.len() > 1 {
-            self.clone()
-        } else {
-            Self::from_versions(VersionSet::from_parts(Context::new(), remaining))
-        }
+        let kept = if remaining.len() > 1 { self.siblings().to_vec() } else { remaining };
+        Self::from_versions(VersionSet::from_parts(Context::new(), kept))
     }
 }

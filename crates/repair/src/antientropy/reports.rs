@@ -67,7 +67,8 @@ impl ReportPoll {
             .map(|id| (id, local.cluster.stable_before(local_id, id)))
             .collect();
         if requested.is_empty() {
-            self.next_at = now + POLL_INTERVAL_US;
+            // The first request for new garbage is not delayed, so a restarted node soon shortens its contexts.
+            self.next_at = if cursor.is_some() { now + POLL_INTERVAL_US } else { now };
             return;
         }
         let roots = Roots {

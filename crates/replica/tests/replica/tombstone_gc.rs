@@ -103,6 +103,33 @@ fn tombstone_is_collected_only_after_every_owner_has_seen_it() {
     assert!(reopened.live().is_empty());
 }
 
+/// An owner that has seen a version may still hold it, unless it has also seen the write that superseded it.
+#[test]
+fn write_shortens_context_only_by_state_that_every_owner_has_seen() {
+    for has_seen_successor in [false, true] {
+        let mut harness = harness(3);
+        harness.connect();
+        let mut context = Context::new();
+        let mut old_runs = SeenSet::new();
+        for actor in (100..110).map(Actor) {
+            context.insert(Dot::new(actor, 1));
+            old_runs.insert(Dot::new(actor, 1));
+        }
+        let mut all = old_runs.clone();
+        let mut shortest = usize::MAX;
+        for dot in (1..=15).map(|counter| Dot::new(Actor(110), counter)) {
+            harness.store_rows([(crdt_key(), tombstone(dot, &context))]);
+            let stored = Object::decode(&harness.objects[&crdt_key()]).expect("an object");
+            shortest = shortest.min(stored.context().len());
+            context.advance(dot.actor, dot.counter);
+            all.insert(dot);
+            let of_c = if has_seen_successor { &all } else { &old_runs };
+            harness.compare_for(SECOND, &[(B, all.clone()), (C, of_c.clone())]);
+        }
+        assert_eq!(shortest, if has_seen_successor { 2 } else { 11 });
+    }
+}
+
 /// An owner with a shorter context for the key may have nothing to collect, and no other reason for a full sync. Asking
 /// every owner would keep the healthy ones syncing for as long as another is down.
 #[test]

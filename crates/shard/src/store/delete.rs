@@ -14,7 +14,7 @@ use gramme_step::{
     BatchOp, CachedObject, CommitWaiter, DurabilityLevel, KeyOp, NewDots, Rejection, RowSummary,
     StagedUpdate, StepContext, WriteWaiter, done_status,
 };
-use gramme_vclock::{Dot, SeenSet};
+use gramme_vclock::{Context, Dot, SeenSet};
 use gramme_wire::peer::{PartitionBallots, Priority, ReplicaStatus};
 
 use super::arrivals::Arrivals;
@@ -288,7 +288,9 @@ impl ShardStore {
         let soon = now.saturating_add(REPORT_LEAD_MS);
         let all = self.gc.partitions.iter();
         all.filter(|(_, state)| {
-            state.schedule.is_due(soon, cx.gc_urgency()) || state.schedule.blocked().next().is_some()
+            state.schedule.is_due(soon, cx.gc_urgency())
+                || state.schedule.blocked().next().is_some()
+                || !state.snapshots.is_empty()
         })
         .map(|(id, _)| *id)
         .collect()
@@ -381,6 +383,21 @@ impl ShardStore {
         }
     }
 
+    /// Returns `true` if every owner has seen all writes in a key's `context`, and the versions that were `live` in it.
+    pub(super) fn can_drop_context(
+        &self,
+        partition: PartitionId,
+        context: &Context,
+        mut live: impl Iterator<Item = Dot>,
+    ) -> bool {
+        // An owner that lacks a version of a retired actor accepts it only together with its context.
+        let is_received = |dot| self.gc.reports(partition).flatten().all(|report| report.seen.contains(dot));
+        self.owned(partition).is_some_and(|owned| {
+            self.gc.is_seen_by_all(partition, owned.seen(), context) && live.all(is_received)
+                || planted!(GcEarly)
+        })
+    }
+
     /// Returns a key's state after tombstone GC, or `None` if collecting it is not safe yet.
     ///
     /// For a last-write-wins bucket, `lww_stable_before` is the time before which all writes have reached an
@@ -395,13 +412,7 @@ impl ShardStore {
         if hashed_key.key.is_strict() {
             return self.after_strict_gc(hashed_key.partition, object);
         }
-        let owned = self.owned(hashed_key.partition)?;
-        // An owner that lacks a version of a retired actor accepts it only together with its context.
-        let has_versions =
-            |report: &OwnerReport| object.versions().dots().all(|dot| report.seen.contains(dot));
-        let is_safe = self.gc.is_seen_by_all(hashed_key.partition, owned.seen(), object.context())
-            && self.gc.reports(hashed_key.partition).flatten().all(has_versions);
-        if !is_safe && !planted!(GcEarly) {
+        if !self.can_drop_context(hashed_key.partition, object.context(), object.versions().dots()) {
             return None;
         }
         match lww_stable_before.map(|millis| millis.min(self.gc.stable_before(hashed_key.partition))) {

@@ -11,7 +11,8 @@
 //! (`repair/src/antientropy/reports.rs`), and runs a full sync first if it lacks some of their writes. It keeps
 //! them only in memory, because they are sent again.
 //!
-//! `gc_schedule.rs` describes how the keys are found, and how fast they are collected.
+//! `gc_schedule.rs` describes how the keys are found, and how fast they are collected. `gc_context.rs` applies the same
+//! rule to keys that keep changing.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -25,6 +26,7 @@ use gramme_wire::peer::PartitionBallots;
 
 use super::Partition;
 use super::by_partition::ByPartition;
+use super::gc_context::ContextSnapshots;
 use super::gc_schedule::{Blocked, GcSchedule, backlog_due, gc_due};
 
 /// The delay of the queue that allows one more concurrent sweep, in microseconds.
@@ -52,6 +54,8 @@ pub(super) struct PartitionGc {
     /// The partition's other owners, each with its latest report of seen writes for tombstone GC.
     others: Reports,
     pub(super) schedule: GcSchedule,
+    /// The long contexts of the keys that were written in the current slot.
+    pub(super) snapshots: ContextSnapshots,
     /// Whether a scan of the whole partition has been requested, to add its existing rows to the schedule.
     is_indexed: bool,
     /// The next time at which the schedule is checked, as Unix time in milliseconds.
@@ -286,9 +290,14 @@ pub(super) fn is_single_expired_value(object: &Object, millis: u64) -> bool {
 /// versions and owners account for. Shorter contexts do not grow, and the next put would recreate them.
 pub(super) fn has_garbage(object: &Object, others: usize) -> bool {
     let versions = object.versions();
-    let is_long = object.context().len() > versions.len() + others + 1;
+    let is_long = has_long_context(object, others);
     let has_tombstone = || versions.values().any(gramme_object::Sibling::is_tombstone);
     if versions.is_empty() { !object.context().is_empty() } else { is_long || has_tombstone() }
+}
+
+/// Returns `true` if an object's context is longer than its versions, this node and the `others` owners account for.
+pub(super) fn has_long_context(object: &Object, others: usize) -> bool {
+    object.context().len() > object.versions().len() + others + 1
 }
 
 #[cfg(test)]

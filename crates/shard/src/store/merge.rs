@@ -472,6 +472,10 @@ impl ShardStore {
         update: StagedUpdate<'_>,
     ) -> BatchSeq {
         let StagedUpdate { old, object, encoded, new_dots, level, priority } = update;
+        let (object, encoded) = match self.shorten_context(hashed_key, &old.object, &object) {
+            Some(shortened) => (Arc::new(shortened), None),
+            None => (object, encoded),
+        };
         let digest = digest_of(&hashed_key.key, &object);
         let new = CachedObject { digest: Some(digest), ..old.replaced_by(object, encoded, &cx.limits) };
         let mut changes = Vec::with_capacity(3);

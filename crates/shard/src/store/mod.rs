@@ -15,6 +15,7 @@ mod delete;
 mod eligibility;
 mod fold_delay;
 mod gc;
+mod gc_context;
 mod gc_schedule;
 mod hints;
 mod merge;

@@ -140,6 +140,7 @@ impl ShardContext<'_> {
             if std::mem::replace(&mut state.next_slot_ms, slot_ms) != slot_ms
                 && let Some(owned) = partitions.get(&id)
             {
+                state.snapshots.clear();
                 let purge_before = early_purge_before(cx, cluster, id, state);
                 state.unblock(
                     &cx.limits,
