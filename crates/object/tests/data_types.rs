@@ -599,6 +599,14 @@ fn writers_of_no_data_type_accumulate_across_restarts() {
     }
 }
 
+#[test]
+fn writers_are_dropped_although_lower_layer_has_their_replaced_elements() {
+    let members: String = (1..=20).map(|member| format!("1 sadd {member},")).collect();
+    let replicas = play_on(Replicas { absorb_percent: 0, ..with_writer_per_member(20) }, &members);
+    let written = play_on(replicas.clone(), "1 wait 1,1 complete sadd 1");
+    assert!(written.objects[1].collection_bytes() + 10 * 24 < replicas.objects[1].collection_bytes());
+}
+
 /// Only a write that has read every replica may raise the floor, and only to the time by which all writes were delivered.
 #[test]
 fn floor_does_not_pass_unobserved_write() {

@@ -381,8 +381,8 @@ impl Object {
             .unwrap_or_else(|| CrdtState::cleared(WriteOrigin::first_at(cleared_at)));
         crdt.clamp_timestamps(timestamp);
         let is_early = planted!(CrdtForgetWriters) || planted!(CrdtEarlyFloor);
-        let floor_limit =
-            crdt.floor_limit(if is_early { timestamp } else { Timestamp::from_millis(delivered_before_ms) });
+        let delivered_before = if is_early { timestamp } else { Timestamp::from_millis(delivered_before_ms) };
+        let floor_limit = crdt.floor_limit(delivered_before);
         // With a slow wall clock, a deadline could precede the elements that it should expire.
         let now = if planted!(CrdtTtlFromClock) { time.now } else { timestamp.millis() };
         let may_take_over = freshness == Freshness::Complete || planted!(CrdtTakeOverEarly);

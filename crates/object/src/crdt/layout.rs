@@ -606,12 +606,6 @@ impl EncodedState {
         writers.any(|writer| writer.actor == origin.actor || writer.actor == EVERY_ACTOR)
     }
 
-    /// Returns the actors to which the elements of the entries refer, with repetitions. Takes O(n) time for n entries.
-    pub(crate) fn entry_actors(&self) -> impl Iterator<Item = Actor> {
-        let elements = (0..self.len()).filter_map(|index| self.entry(index)).flat_map(raw_elements);
-        elements.flat_map(|raw| raw.writers()).filter_map(|index| Some(self.writer(index)?.actor))
-    }
-
     pub(crate) fn clear_entries(&mut self) {
         self.kind = None;
         self.data = Bytes::new();
@@ -738,9 +732,9 @@ pub(crate) fn without_marks(entry: &[u8]) -> Option<&[u8]> {
     (rest.len() < elements_len).then(|| &entry[..entry.len() - rest.len()])
 }
 
-/// Returns `true` if an encoded entry refers only to writer indexes below `limit`.
-pub(crate) fn has_writers_below(entry: &[u8], limit: usize) -> bool {
-    raw_elements(entry).flat_map(|raw| raw.writers()).all(|index| index < limit)
+/// Returns the writer indexes to which an encoded entry refers, with repetitions.
+pub(crate) fn writer_indexes(entry: &[u8]) -> impl Iterator<Item = usize> {
+    raw_elements(entry).flat_map(|raw| raw.writers())
 }
 
 fn raw_elements(mut entry: &[u8]) -> impl Iterator<Item = RawElement<'_>> {

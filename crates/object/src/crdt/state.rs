@@ -25,9 +25,7 @@ use gramme_base::planted;
 use gramme_vclock::{Actor, Dot};
 
 use crate::crdt::element::{self, EVERY_ACTOR, Element, ElementValue, Kind, NEVER, WriteOrigin, Writer};
-use crate::crdt::layout::{
-    self, Cursor, EncodedState, Encoder, entry_name, has_writers_below, without_marks,
-};
+use crate::crdt::layout::{self, Cursor, EncodedState, Encoder, entry_name, without_marks, writer_indexes};
 use crate::{Collection, Content, PatchPolicy, Sibling, SortedSet, Timestamp, ValueView, limits};
 
 /// The merged state of a CRDT key, with the changes of the current write.
@@ -319,7 +317,8 @@ impl CrdtState {
                         may_copy
                             && bases[1..].iter().all(|other| other.entry == Some(entry))
                             && overridden.is_none_or(|name| entry_name(entry) < name)
-                            && shared_writers.is_none_or(|limit| has_writers_below(entry, limit))
+                            && shared_writers
+                                .is_none_or(|limit| writer_indexes(entry).all(|index| index < limit))
                     })
                 });
                 if let Some(Cursor { version, index, .. }) = unanimous {

@@ -21,9 +21,9 @@ use std::collections::BTreeSet;
 use gramme_base::planted;
 use gramme_vclock::Actor;
 
-use super::CrdtState;
+use super::{CrdtState, Entry};
 use crate::crdt::element::{EVERY_ACTOR, Element, Writer};
-use crate::crdt::layout::{EncodedState, writer_count};
+use crate::crdt::layout::{EncodedState, writer_count, writer_indexes};
 use crate::{Object, Timestamp};
 
 /// The number of writers from which a write drops the idle ones.
@@ -53,15 +53,33 @@ impl CrdtState {
         }
         let mut timestamps: Vec<_> = self.writers.iter().map(|writer| writer.observed).collect();
         let limit = delivered_before.min(*timestamps.select_nth_unstable(count - KEPT_WRITERS).1);
-        let old = self.writers.iter().filter(|writer| writer.observed < limit && writer.actor != EVERY_ACTOR);
-        let mut idle: BTreeSet<Actor> = old.map(|writer| writer.actor).collect();
-        let entry_actors = self.versions.iter().flat_map(EncodedState::entry_actors);
-        let mut used = self.key_elements.iter().flat_map(Element::actors).chain(entry_actors);
-        while !idle.is_empty() {
-            let Some(actor) = used.next() else { return Some(limit) };
-            idle.remove(&actor);
+        let is_old = |writer: &Writer| writer.observed < limit && writer.actor != EVERY_ACTOR;
+        let has_idle = || {
+            self.writers.iter().zip(self.used_writers()).any(|(writer, is_used)| !is_used && is_old(writer))
+        };
+        (self.writers.iter().any(is_old) && has_idle()).then_some(limit)
+    }
+
+    /// Returns for each writer whether an element refers to it. Decodes only the entries that need merging.
+    fn used_writers(&self) -> Vec<bool> {
+        let mut indexes = Vec::new();
+        let mut actors: BTreeSet<Actor> = self.key_elements.iter().flat_map(Element::actors).collect();
+        for entry in self.entries(true) {
+            match entry {
+                Entry::Run(version, range) => {
+                    indexes.extend(range.filter_map(|index| version.entry(index)).flat_map(writer_indexes));
+                }
+                Entry::Encoded(entry) => indexes.extend(writer_indexes(entry)),
+                Entry::Decoded(_, elements) => actors.extend(elements.iter().flat_map(Element::actors)),
+            }
         }
-        None
+        let mut used: Vec<_> = self.writers.iter().map(|writer| actors.contains(&writer.actor)).collect();
+        for index in indexes {
+            if let Some(is_used) = used.get_mut(index) {
+                *is_used = true;
+            }
+        }
+        used
     }
 
     /// Drops the idle writers whose last write precedes `limit`. The state must include every write before `limit`.
