@@ -396,6 +396,7 @@ impl Bug {
             self,
             Self::WakeAtStage
                 | Self::IgnoreWakeDuringRead
+                | Self::CrdtEarlyFloor
                 | Self::PatchWithoutBase
                 | Self::PatchWithoutLowerPatch
                 | Self::ConfirmEarly

@@ -10,7 +10,7 @@ use gramme_sim::{
 };
 
 /// The planted CRDT bugs that random runs must detect, even if a scripted history also does.
-const RANDOM_ONLY: [Bug; 3] = [Bug::CrdtTrustLocalReplica, Bug::CrdtForgetWriters, Bug::CrdtEarlyFloor];
+const RANDOM_ONLY: [Bug; 2] = [Bug::CrdtTrustLocalReplica, Bug::CrdtForgetWriters];
 
 /// Runs simulations with each deliberately planted bug whose description contains `only`, and prints a
 /// Markdown table of how each was detected.

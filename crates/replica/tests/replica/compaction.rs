@@ -155,7 +155,7 @@ fn writers_are_dropped_only_after_upgrade_and_once_earlier_writes_are_delivered(
 }
 
 #[test]
-fn floor_keeps_old_write_that_only_one_owner_has() {
+pub(crate) fn floor_keeps_old_write_that_only_one_owner_has() {
     let mut harness = with_idle_writers(ClusterVersion::SECOND, 60_000);
     let stored = harness.objects[&crdt_key()].clone();
     let old_ms = WALL_CLOCK_US / 1_000 - 90_000;

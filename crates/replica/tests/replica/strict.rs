@@ -29,6 +29,7 @@ use crate::peers::*;
 const SCRIPTS: &[(Bug, fn())] = &[
     (Bug::WakeAtStage, crate::watches::replica_reports_change_once_it_is_durable),
     (Bug::IgnoreWakeDuringRead, crate::watches::change_during_read_causes_another_read),
+    (Bug::CrdtEarlyFloor, crate::compaction::floor_keeps_old_write_that_only_one_owner_has),
     (Bug::PatchWithoutBase, crate::patches::patch_without_base_is_not_stored),
     (Bug::PatchWithoutLowerPatch, crate::patches::patch_without_lower_patch_is_not_stored),
     (Bug::ConfirmEarly, crate::local_gets::later_gets_share_next_round_trip),
