@@ -226,7 +226,7 @@ impl Checkpointer {
         space.garbage = space.garbage.min(space.engine.bytes) + garbage;
         drop(space);
         self.shared.clear_obsolete_marker(snapshot.sequence);
-        add(&self.shared.counters.checkpoints, 1);
+        add(&self.shared.checkpoints, 1);
         self.emit(Event::CheckpointDone);
     }
 

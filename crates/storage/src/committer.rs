@@ -412,6 +412,7 @@ impl Committer {
         add(&counters.batches, batches as u64);
         add(&counters.log_writes, 1);
         add(&counters.log_bytes, self.frames.len() as u64);
+        add(&self.shared.disk_operations, 1);
         self.shared.replay_bytes.store(self.log.total_bytes(), Ordering::Relaxed);
     }
 

@@ -72,7 +72,7 @@ pub(crate) fn supervisor(shared: Arc<Shared>) -> Supervisor {
             return Allowance { bytes: 0, is_urgent: true };
         }
         // Pauses leave the disk to commits and reads. Without those, they would only prolong a backlog.
-        let operations = read(&shared.counters.batches) + read(&shared.counters.engine_reads);
+        let operations = read(&shared.disk_operations);
         let is_idle = activity.lock().is_idle(operations, Instant::now());
         let allowance = shared.policy.allowance(&shared.sizes());
         Allowance { is_urgent: allowance.is_urgent || is_idle, ..allowance }

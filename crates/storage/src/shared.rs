@@ -77,6 +77,12 @@ pub(crate) struct Shared {
     buffer: Mutex<Buffer>,
     pub(crate) hooks: Hooks,
     pub(crate) counters: Counters,
+    /// The number of log writes, and of the reads of single keys that the engine had to answer. Compactions yield to them.
+    pub(crate) disk_operations: AtomicU64,
+    /// The number of checkpoints since the store was opened.
+    pub(crate) checkpoints: AtomicU64,
+    /// The number of errors that the device has reported since then.
+    pub(crate) disk_errors: AtomicU64,
     pub(crate) replay_bytes: AtomicU64,
     /// The size of the log after the last checkpoint. If the engine is not persistent, checkpoints do not
     /// shrink the log.
@@ -127,6 +133,9 @@ impl Shared {
             buffer: Mutex::new(buffer),
             hooks,
             counters: Counters::default(),
+            disk_operations: AtomicU64::new(0),
+            checkpoints: AtomicU64::new(0),
+            disk_errors: AtomicU64::new(0),
             replay_bytes: AtomicU64::new(0),
             replay_bytes_left: AtomicU64::new(0),
             stored_bytes: AtomicU64::new(u64::MAX),
@@ -216,7 +225,7 @@ impl Shared {
 
     /// Returns the limits at which the next checkpoint starts.
     pub(crate) fn checkpoint_limits(&self) -> CheckpointLimits {
-        self.options.checkpoint_limits(&self.store_id, self.counters.checkpoints.load(Ordering::Relaxed))
+        self.options.checkpoint_limits(&self.store_id, self.checkpoints.load(Ordering::Relaxed))
     }
 
     /// Returns `true` if the buffer or the log has grown enough for a checkpoint. Overwrites grow the log but
@@ -238,7 +247,7 @@ impl Shared {
     pub(crate) fn record_engine_error(&self, error: &EngineError) {
         match error.fault {
             Fault::Corrupt => self.mark_corrupt(error, true),
-            Fault::Device => add(&self.counters.disk_errors, 1),
+            Fault::Device => add(&self.disk_errors, 1),
             Fault::NoSpace | Fault::Other => {}
         }
     }

@@ -44,6 +44,7 @@ gramme_base::stats! {
     }
 }
 
+/// The counts that only [`Stats`] reports. No decision depends on them.
 #[derive(Debug, Default)]
 pub(crate) struct Counters {
     pub(crate) batches: AtomicU64,
@@ -51,13 +52,9 @@ pub(crate) struct Counters {
     pub(crate) log_bytes: AtomicU64,
     pub(crate) syncs: AtomicU64,
     pub(crate) throttled_us: AtomicU64,
-    pub(crate) checkpoints: AtomicU64,
     pub(crate) checkpoint_rows: AtomicU64,
-    /// The reads of single keys that the buffer and the filter could not answer.
-    pub(crate) engine_reads: AtomicU64,
     pub(crate) compactions: AtomicU64,
     pub(crate) reclaims: AtomicU64,
-    pub(crate) disk_errors: AtomicU64,
 }
 
 pub(crate) fn add(counter: &AtomicU64, amount: u64) {

@@ -290,7 +290,7 @@ impl Store {
             Repair::Postponed(condition) => {
                 *shared.repair() = Some(condition);
                 // The cause may be an unreadable block.
-                add(&shared.counters.disk_errors, 1);
+                add(&shared.disk_errors, 1);
             }
         }
         let store = Store::start(shared, identity, log)?;
@@ -390,7 +390,7 @@ impl Store {
                 if !engine.may_contain(&key) {
                     return Ok(None);
                 }
-                add(&self.shared.counters.engine_reads, 1);
+                add(&self.shared.disk_operations, 1);
                 engine.get(&key)?.map(|header| rows::get_data(engine, &key, &header)).transpose()
             }
         }
@@ -587,7 +587,7 @@ impl Store {
     /// Returns the number of errors that the device has reported since the store was opened.
     #[must_use]
     pub fn disk_errors(&self) -> u64 {
-        read(&self.shared.counters.disk_errors)
+        read(&self.shared.disk_errors)
     }
 
     /// Returns the kind of the store's engine.
@@ -609,7 +609,7 @@ impl Store {
             commitlog_written_bytes: read(&counters.log_bytes),
             commitlog_fsyncs: read(&counters.syncs),
             commitlog_throttled_us: read(&counters.throttled_us),
-            checkpoints: read(&counters.checkpoints),
+            checkpoints: read(&self.shared.checkpoints),
             checkpoint_rows: read(&counters.checkpoint_rows),
             object_buffer_bytes: self.shared.buffer().bytes(),
             commitlog_replay_bytes: read(&self.shared.replay_bytes),
@@ -619,7 +619,7 @@ impl Store {
             engine_bytes,
             engine_compactions: read(&counters.compactions),
             engine_reclaims: read(&counters.reclaims),
-            disk_errors: read(&counters.disk_errors),
+            disk_errors: self.disk_errors(),
         }
     }
 }
