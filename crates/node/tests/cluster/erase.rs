@@ -81,7 +81,7 @@ fn erasure_leaves_no_deleted_value_in_any_file() -> anyhow::Result<()> {
         .assert_status(204)?;
     http.put(&path("expired"), &[("x-gramme-expires", "1")], expired.as_bytes())?.assert_status(204)?;
     let mut redis = RawClient::connect(cluster.redis(0))?;
-    redis.expect(&format!("HDEL profile secret\nSET session {expired_string} EX 1"), ":1\r\n+OK")?;
+    redis.expect(&format!("HDEL profile secret\nSET session {expired_string} EX 1"), ":1|+OK")?;
     wait_for("the values expire", || {
         http.get(&path("expired")).is_ok_and(|read| read.status == 404)
             && redis.expect("EXISTS session", ":0").is_ok()
@@ -102,14 +102,14 @@ fn erasure_leaves_no_deleted_value_in_any_file() -> anyhow::Result<()> {
     }
     http.get(&path("overwritten"))?.assert_body(kept[0].as_bytes())?;
     http.get(LOSER_PATH)?.assert_body(kept[0].as_bytes())?;
-    redis.expect("HLEN profile\nHGET profile field-7", ":300\r\n$7\r\nvalue-7")?;
+    redis.expect("HLEN profile\nHGET profile field-7", ":300|$7|value-7")?;
 
     let output = cluster.admin(0, &["erase-deleted", "--node", &cluster.node_id(1)?])?;
     ensure!(output.lines().count() == 1 && output.ends_with(": erased"), "{output}");
     cluster.kill(2)?;
     http.wait_until_peers_down(1)?;
     let refused = cluster.command().arg("erase-deleted").output()?;
-    let message = String::from_utf8_lossy(&refused.stderr);
+    let message = String::from_utf8_lossy(&refused.stdout);
     ensure!(!refused.status.success() && message.contains("is down"), "{message}");
     Ok(())
 }
