@@ -159,7 +159,7 @@ impl Senders {
             while let Some((row, outcome)) = sender.outcomes.pop_front() {
                 match row.source {
                     Source::Hint { target, delivery } => {
-                        handoff.on_outcome(local, target, delivery, &outcome)
+                        handoff.on_outcome(local, target, delivery, &outcome);
                     }
                     Source::MissedKey { delivery } => {
                         anti_entropy.on_missed_key_outcome(local, peer, delivery, &row.hashed_key, &outcome);

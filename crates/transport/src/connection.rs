@@ -816,7 +816,7 @@ async fn pass_barrier(connection: Connection, priority: Priority, earlier: Vec<i
     }
     match priority {
         Priority::Control | Priority::Foreground => {
-            drop(connection.inner.large_background.send(Queued::Barrier(frame)))
+            drop(connection.inner.large_background.send(Queued::Barrier(frame)));
         }
         Priority::Background => drop(connection.inner.background.push(&frame)),
     }

@@ -195,12 +195,7 @@ pub(super) fn apply_mutation(
         Freshness::Quorum if is_for_zone => complete_reads.freshness(&hashed_key.key, &object, deferred_for),
         known => known,
     };
-    // This time must be known before the complete read starts, so a background read drops no writers.
-    if matches!(freshness, Freshness::Quorum | Freshness::LocalQuorum) {
-        draft.delivered_before_ms = complete_reads.delivered_before_ms(local, partition, &object);
-    } else if draft.freshness != Freshness::Complete {
-        draft.delivered_before_ms = 0;
-    }
+    draft.note_delivery(freshness, || complete_reads.delivered_before_ms(local, partition, &object));
     let mutation = &draft.mutation;
     let copy = draft.copy.as_deref();
     let finish = |outcome| match outcome {
@@ -244,6 +239,19 @@ pub(super) fn apply_mutation(
         local.store.release_dot(partition);
     }
     applied
+}
+
+impl Draft {
+    /// Records the time by which all writes were `delivered`, if a put with this `freshness` may still ask for a complete read.
+    ///
+    /// The time must be known before that read starts, so a background read drops no writers.
+    fn note_delivery(&mut self, freshness: Freshness, delivered: impl FnOnce() -> u64) {
+        if matches!(freshness, Freshness::Quorum | Freshness::LocalQuorum) {
+            self.delivered_before_ms = delivered();
+        } else if self.freshness != Freshness::Complete {
+            self.delivered_before_ms = 0;
+        }
+    }
 }
 
 /// Returns `true` if the result of a write that has run on another thread can be added to the `stored` state at `now_ms`.
