@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use gramme_api::{ClientPut, CoordinatorScope};
 use gramme_base::ClusterVersion;
+use gramme_cluster::MAX_WRITE_DELAY_MS;
 use gramme_object::{
     Command, CommandContext, CommandOutcome, Freshness, Key, Mutation, NewVersion, Object, TimeBounds,
     Timestamp, WriteOp,
@@ -11,7 +12,7 @@ use gramme_ring::Layout;
 use gramme_step::{Input, RequestId, StoredState};
 use gramme_vclock::{Actor, Dot};
 use gramme_wire::PeerMessage;
-use gramme_wire::peer::{ReadReply, ReplicaStatus};
+use gramme_wire::peer::{HandoffWatermark, ReadReply, ReplicaStatus};
 
 use crate::harness::*;
 
@@ -205,4 +206,19 @@ fn background_read_leaves_memory_to_clients() {
     harness.put(1, commands(vec![increment(0)]));
     assert_eq!(remote_read(&harness), None);
     finish_put(&mut harness);
+}
+
+/// The floor of other nodes stays below this report, however long the write takes to leave its coordinator.
+#[test]
+fn fallback_reports_write_as_undelivered_before_its_disk_has_it() {
+    let (mut harness, key, others) = without_owners();
+    let written_ms = (WALL_CLOCK_US + harness.now) / 1_000;
+    harness.put(1, ClientPut { key: key.clone(), ..client_put("slow") });
+    assert!(!harness.take_writes().is_empty());
+    harness.now += 4 * MAX_WRITE_DELAY_MS * 1_000;
+    harness.step(Input::Timer);
+    let HandoffWatermark { until_ms, exceptions } = harness.sent_heartbeat(others[0]).handoff_watermark;
+    assert!(until_ms > written_ms + MAX_WRITE_DELAY_MS);
+    let owners = harness.owners_of(&key);
+    assert!(exceptions.iter().any(|(owner, ms)| owners.contains(owner) && *ms <= written_ms), "{exceptions:?}");
 }

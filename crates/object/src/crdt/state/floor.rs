@@ -14,7 +14,7 @@
 //!
 //! A floor that passed a write which the state lacks would remove that write too. It therefore stays below the time by
 //! which all writes had reached an owner, and is raised only after a subsequent read from every owner. That time assumes
-//! a maximum delay of writes. As a margin, the floor also stays below the newest writers.
+//! that no clock steps far back. As a margin, the floor also stays below the newest writers.
 
 use std::collections::BTreeSet;
 
