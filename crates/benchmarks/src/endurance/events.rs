@@ -64,6 +64,15 @@ pub(super) enum Event {
 }
 
 impl Event {
+    /// Returns the event that must precede this one.
+    pub(super) const fn prerequisite(self) -> Option<Self> {
+        match self {
+            Self::KillOneOfFour | Self::RemoveNode => Some(Self::AddNode),
+            Self::FullDisk => Some(Self::LostDisk),
+            _ => None,
+        }
+    }
+
     pub(super) const fn describe(self) -> (&'static str, Tolerance) {
         use Tolerance::{Failures, Nothing, Reconnections};
         match self {

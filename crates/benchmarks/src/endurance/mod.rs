@@ -21,7 +21,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, anyhow, ensure};
+use anyhow::{Context, anyhow, bail, ensure};
 use clap::ValueEnum;
 use gramme_testkit::TestCluster;
 use gramme_testkit::disk_faults::{SWITCH_ENV, Shim};
@@ -155,8 +155,22 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Rejects an order of events that would fail only after the data has been written.
+fn check_order(events: &[Event]) -> anyhow::Result<()> {
+    let name = |event: Event| event.to_possible_value().map(|value| value.get_name().to_owned());
+    for (at, event) in events.iter().enumerate() {
+        if let Some(needed) = event.prerequisite().filter(|needed| !events[..at].contains(needed))
+            && let (Some(needed), Some(event)) = (name(needed), name(*event))
+        {
+            bail!("--only must list {needed} before {event}");
+        }
+    }
+    Ok(())
+}
+
 /// Builds the binary, empties the directory, and runs the test in the environment of a [`Host`].
 fn prepare(args: &Args) -> anyhow::Result<()> {
+    check_order(&args.only)?;
     let directory = target().join("endurance");
     if directory.exists() {
         fs::remove_dir_all(&directory)
@@ -327,4 +341,16 @@ fn run_events(args: &Args, operator: &mut Operator<'_>) -> anyhow::Result<()> {
     }
     sleep(until(duration).max(duration / 4));
     operator.wait_until_healthy()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn event_needs_its_prerequisite_first() {
+        let error = check_order(&[Event::FullDisk, Event::LostDisk]).expect_err("the order is wrong");
+        assert_eq!(error.to_string(), "--only must list lost-disk before full-disk");
+        check_order(Event::value_variants()).expect("the default order is valid");
+    }
 }
