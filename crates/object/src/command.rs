@@ -113,7 +113,8 @@ pub enum Command {
     /// Runs a script of the Redis interface. Replies with the script's encoded replies.
     #[doc(hidden)]
     Script(Script),
-    /// Replaces all versions with a whole one, which has no removed or expired data. Changes no value, and replies with 0.
+    /// Replaces all versions with a whole one, which has no removed, overwritten or expired data. Changes no value,
+    /// and replies with 0.
     #[doc(hidden)]
     Fold,
     /// The command of the test-only next version. Changes nothing, and replies with the number of that version.

@@ -142,6 +142,7 @@ fn command(step: &str) -> Command {
             return_previous: true,
         },
         ["del"] => Command::Delete,
+        ["fold"] => Command::Fold,
         ["getdel"] => Command::GetDel,
         ["incr", field] => Command::Increment { field: (field != "0").then(|| named("f", field)), by: 1 },
         ["expire", millis] => Command::expire(after(millis)),
@@ -457,6 +458,46 @@ fn dropping_writers_does_not_change_results() {
         smaller += usize::from(stored_bytes(&dropping) < stored_bytes(&keeping));
     }
     assert!(smaller > histories / 2, "{smaller}");
+}
+
+#[test]
+fn fold_erases_losers_of_concurrent_writes() {
+    let score_bytes = 7.25_f64.to_le_bytes();
+    for (history, loser) in [
+        ("1 set secret,0 set public,0 merge 1", &b"secret"[..]),
+        ("1 hset 1 secret,0 hset 1 public,0 merge 1", b"secret"),
+        ("1 hset 1 secret,0 hset 1 public,0 merge 1,0 hset 2 other", b"secret"),
+        ("1 zadd 1 7.25,0 zadd 1 3,0 merge 1,0 zadd 2 1", &score_bytes),
+        ("1 zadd 1 9,0 zaddgt 1 7.25,0 merge 1", &score_bytes),
+    ] {
+        let has_loser = |object: &Object| object.encode().windows(loser.len()).any(|bytes| bytes == loser);
+        let merged = play(history);
+        let folded = play_on(merged.clone(), "0 fold");
+        let [before, after] = [&merged.objects[0], &folded.objects[0]];
+        assert!(has_loser(before) && before.may_hide_data(merged.now), "{history}");
+        assert!(!has_loser(after) && !after.may_hide_data(merged.now), "{history}");
+        assert!(!has_loser(&folded.merged()), "{history}");
+        assert_eq!(render_visible(after, merged.now), render_visible(before, merged.now), "{history}");
+    }
+}
+
+#[test]
+fn fold_changes_no_value_and_leaves_nothing_hidden() {
+    let mut rng = StdRng::seed_from_u64(3);
+    let histories: usize = gramme_base::test_size!(quick: 24, full: 300);
+    for round in 0..histories {
+        let mut replicas = Replicas { has_patches: round % 2 == 0, ..with_patches() };
+        let mut history = String::new();
+        for _ in 0..60 {
+            let step = random_step(&mut rng, ["f", "m", "z"][round % 3], true) + ",";
+            history += &step;
+            replicas = play_on(replicas, &step);
+            let now = replicas.now;
+            let folded = play_on(replicas.clone(), "0 complete fold").merged();
+            assert_eq!(render_visible(&folded, now), render_visible(&replicas.merged(), now), "{history}");
+            assert!(!folded.may_hide_data(now), "{history}");
+        }
+    }
 }
 
 #[test]

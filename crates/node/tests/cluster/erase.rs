@@ -41,16 +41,19 @@ fn found_in_files<'a>(
     Ok(markers.iter().filter(|marker| contents.iter().any(|text| text.contains(marker.as_str()))).collect())
 }
 
-/// Writes two concurrent versions of a last-write-wins key, each of which one owner has at first.
-fn write_concurrently(cluster: &mut TestCluster, values: [&String; 2]) -> anyhow::Result<()> {
+/// Writes two concurrent versions of a last-write-wins key, a string and a hash field. One owner has each version at first.
+fn write_concurrently(cluster: &mut TestCluster, values: [[&String; 3]; 2]) -> anyhow::Result<()> {
     cluster.stop(2, Signal::TERM)?;
     for (at, other) in [(0, 1), (1, 0)] {
         cluster.stop(other, Signal::TERM)?;
         if at == 1 {
             cluster.restart(at)?;
         }
-        let write = || cluster.http(at).put(LOSER_PATH, &[], values[at].as_bytes());
+        let [value, string, field] = values[at];
+        let write = || cluster.http(at).put(LOSER_PATH, &[], value.as_bytes());
         wait_for("the node accepts a write by itself", || write().is_ok_and(|put| put.status == 204))?;
+        RawClient::connect(cluster.redis(at))?
+            .expect(&format!("SELECT 1\nSET string {string}\nHSET hash field {field}"), "+OK|+OK|:1")?;
     }
     cluster.restart(0)?;
     cluster.restart(2)?;
@@ -61,20 +64,21 @@ fn write_concurrently(cluster: &mut TestCluster, values: [&String; 2]) -> anyhow
 fn erasure_leaves_no_deleted_value_in_any_file() -> anyhow::Result<()> {
     supervise!();
     let mut cluster = TestCluster::start(NODES)?;
-    let secrets: [String; 6] = std::array::from_fn(|_| marker());
-    let [deleted, overwritten, field, loser, expired, expired_string] = &secrets;
+    let secrets: [String; 8] = std::array::from_fn(|_| marker());
+    let [deleted, overwritten, field, loser, lost_string, lost_field, expired, expired_string] = &secrets;
     let kept = [marker()];
     let json = [("content-type", "application/json")];
     let http = cluster.http(0);
-    http.put("/types/lww/buckets/contests/props", &json, br#"{"props": {"r": 1, "w": 1}}"#)?
-        .assert_status(204)?;
+    for bucket in ["/types/lww/buckets/contests", "/types/redis/buckets/1"] {
+        http.put(&format!("{bucket}/props"), &json, br#"{"props": {"r": 1, "w": 1}}"#)?.assert_status(204)?;
+    }
     http.put(&path("deleted"), &[], deleted.as_bytes())?.assert_status(204)?;
     let first = http.put(&path("overwritten"), &[], overwritten.as_bytes())?.assert_status(204)?;
     let others: Vec<String> = (0..300).map(|number| format!("field-{number} value-{number}")).collect();
     RawClient::connect(cluster.redis(0))?
         .expect(&format!("HSET profile secret {field} {}", others.join(" ")), ":301")?;
     // The restarts also move these values from the log to tables.
-    write_concurrently(&mut cluster, [loser, &kept[0]])?;
+    write_concurrently(&mut cluster, [[loser, lost_string, lost_field], [&kept[0]; 3]])?;
 
     http.send("DELETE", &path("deleted"), &[], &[])?.assert_status(204)?;
     http.put(&path("overwritten"), &[("x-gramme-context", first.context()?)], kept[0].as_bytes())?
@@ -103,6 +107,7 @@ fn erasure_leaves_no_deleted_value_in_any_file() -> anyhow::Result<()> {
     http.get(&path("overwritten"))?.assert_body(kept[0].as_bytes())?;
     http.get(LOSER_PATH)?.assert_body(kept[0].as_bytes())?;
     redis.expect("HLEN profile\nHGET profile field-7", ":300|$7|value-7")?;
+    redis.expect("SELECT 1\nGET string\nHGET hash field", &format!("+OK|$32|{0}|$32|{0}", kept[0]))?;
 
     let output = cluster.admin(0, &["erase-deleted", "--node", &cluster.node_id(1)?])?;
     ensure!(output.lines().count() == 1 && output.ends_with(": erased"), "{output}");
@@ -110,6 +115,6 @@ fn erasure_leaves_no_deleted_value_in_any_file() -> anyhow::Result<()> {
     http.wait_until_peers_down(1)?;
     let refused = cluster.command().arg("erase-deleted").output()?;
     let message = String::from_utf8_lossy(&refused.stdout);
-    ensure!(!refused.status.success() && message.contains("is down"), "{message}");
+    ensure!(refused.status.code() == Some(4) && message.contains("is down"), "{message}");
     Ok(())
 }

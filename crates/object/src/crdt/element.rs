@@ -172,6 +172,15 @@ impl Element {
         std::iter::once(self.origin.actor).chain(self.count_owner().map(|(writer, _)| writer))
     }
 
+    /// Returns `true` if the element assigns a hash field or a score.
+    pub(crate) const fn assigns_entry(&self) -> bool {
+        matches!(self.value, ElementValue::Field(_) | ElementValue::Score { .. })
+    }
+
+    const fn assigned_score(&self) -> Option<Score> {
+        if let ElementValue::Score { score, .. } = self.value { Some(score) } else { None }
+    }
+
     pub(crate) const fn is_deadline(&self) -> bool {
         matches!(self.value, ElementValue::Deadline { .. })
     }
@@ -273,21 +282,27 @@ pub(crate) fn field_value(elements: &[Element]) -> Bytes {
     }
 }
 
-/// Returns the unrounded score of a member of a sorted set: its assigned score plus all counts.
+/// Returns the element whose assigned score applies.
 ///
 /// Of concurrent assignments, the latest applies. If that one could only raise or only lower the score, the greatest
 /// or the least applies instead, so that a network partition does not lower a high score.
+pub(crate) fn applied_score(elements: &[Element]) -> Option<&Element> {
+    let assignments = elements.iter().filter(|element| element.assigned_score().is_some());
+    let latest = assignments.clone().max_by_key(|element| (element.origin, element.assigned_score()))?;
+    match latest.value {
+        ElementValue::Score { if_greater: Some(true), .. } => {
+            assignments.max_by_key(|element| element.assigned_score())
+        }
+        ElementValue::Score { if_greater: Some(false), .. } => {
+            assignments.min_by_key(|element| element.assigned_score())
+        }
+        _ => Some(latest),
+    }
+}
+
+/// Returns the unrounded score of a member of a sorted set: its assigned score plus all counts.
 pub(crate) fn score_sum(elements: &[Element]) -> ScoreSum {
-    let assignments = elements.iter().filter_map(|element| match element.value {
-        ElementValue::Score { score, if_greater } => Some((element.origin, score, if_greater)),
-        _ => None,
-    });
-    let scores = assignments.clone().map(|(_, score, _)| score);
-    let assigned = assignments.max().and_then(|(_, latest, if_greater)| match if_greater {
-        None => Some(latest),
-        Some(true) => scores.max(),
-        Some(false) => scores.min(),
-    });
+    let assigned = applied_score(elements).and_then(Element::assigned_score);
     let mut counts: SmallVec<(WriteOrigin, ScoreSum), 8> =
         elements.iter().filter_map(|element| Some((element.origin, element.score_count()?.total))).collect();
     // All nodes must add in the same order, or they could round differently.

@@ -197,7 +197,10 @@ impl CommandExecutor {
                     true
                 })?
             }
-            Command::Fold => None,
+            Command::Fold => {
+                self.state.remove_losers();
+                None
+            }
             Command::TestNext => {
                 reply = Some(Reply::Number(gramme_base::ClusterVersion::TEST_NEXT.0.into()));
                 None
@@ -252,6 +255,7 @@ impl CommandExecutor {
                 Command::PopMembers { count, .. } if is_large => {
                     (*count).min(stored as u64) as usize * CHANGES_PER_SEARCH
                 }
+                Command::Fold => stored,
                 Command::RemoveScoreRange(MemberRange::Names { .. }) if is_large && has_new_scores => stored,
                 Command::RemoveScoreRange(range) if is_large => range
                     .ranks(&self.state.layers(Some(self.writer())), false)

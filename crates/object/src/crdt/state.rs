@@ -16,6 +16,7 @@
 
 mod chain;
 pub(crate) mod floor;
+mod hidden;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -41,6 +42,8 @@ pub(crate) struct CrdtState {
     /// The versions whose entries are merged on access: the whole ones, followed by the patches. `writers` starts
     /// with the writers of the chain's top layer, or else with those of the first version.
     versions: Vec<EncodedState>,
+    /// The number of versions that were merged, including those that a later delete or `SET` has cleared.
+    merged_versions: usize,
     /// The indexes of the versions that formed the chain when they were merged.
     chain: Range<usize>,
     /// The entries that override those of `versions`. A removed entry has no elements.
@@ -100,6 +103,7 @@ impl CrdtState {
             key_elements: Vec::new(),
             entry_kind: Kind::Hash,
             versions: Vec::new(),
+            merged_versions: 0,
             chain: 0..0,
             changes: BTreeMap::new(),
             view: None,
@@ -113,6 +117,7 @@ impl CrdtState {
     /// The time does not depend on the number of entries, unless the versions differ in data type.
     pub(crate) fn merge(mut versions: Vec<EncodedState>) -> Option<Self> {
         let mut state = Self::cleared(versions.iter().map(|version| version.cleared_before).max()?);
+        state.merged_versions = versions.len();
         versions.retain(|version| version.has_writes_from(state.cleared_before));
         // All nodes must choose the same order of writers, or their encoded entries would keep differing.
         versions.sort_by(|one, other| {
@@ -414,11 +419,6 @@ impl CrdtState {
 
     pub(crate) fn has_expired(&self, now: u64) -> bool {
         self.deadline() <= now.min(limits::MAX_EXPIRY_MS)
-    }
-
-    /// Returns `true` if the versions may hold data that a whole version written at `now` would omit.
-    pub(crate) fn may_hide_data(&self, now: u64) -> bool {
-        self.versions.len() > 1 || !self.patches().is_empty() || self.has_expired(now)
     }
 
     /// Returns the time at which all data has expired, in Unix milliseconds, or 0 if there is no data.

@@ -220,5 +220,8 @@ fn fallback_reports_write_as_undelivered_before_its_disk_has_it() {
     let HandoffWatermark { until_ms, exceptions } = harness.sent_heartbeat(others[0]).handoff_watermark;
     assert!(until_ms > written_ms + MAX_WRITE_DELAY_MS);
     let owners = harness.owners_of(&key);
-    assert!(exceptions.iter().any(|(owner, ms)| owners.contains(owner) && *ms <= written_ms), "{exceptions:?}");
+    assert!(
+        exceptions.iter().any(|(owner, ms)| owners.contains(owner) && *ms <= written_ms),
+        "{exceptions:?}"
+    );
 }

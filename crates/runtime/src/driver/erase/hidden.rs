@@ -5,7 +5,7 @@
 //!
 //! | Hidden value | Write |
 //! |---|---|
-//! | In a lower layer or concurrent version of a CRDT key, or in one that has expired | A fold |
+//! | In a CRDT key (`object/src/crdt/state/hidden.rs`) | A fold |
 //! | An expired value of a strict key | A read, for which the proposer writes a tombstone |
 //! | In a key that has no other value | A delete with the earliest possible timestamp |
 //! | A loser of last-write-wins | A touch of the winner, which keeps its timestamp and expiry |
@@ -38,11 +38,7 @@ impl Cause {
     /// Returns the versions of `object` that may hold a value that is hidden at `now_ms`.
     fn versions(self, object: &Object, now_ms: u64) -> Vec<Dot> {
         let winner = (self == Self::LastWriteWins).then(|| object.resolve_lww(now_ms));
-        // A CRDT without elements counts as having expired at the time 0.
-        let needs_fold = self == Self::Merge
-            && (object.siblings().len() > 1
-                || object.has_patch()
-                || object.fully_expires_at().is_some_and(|end| (1..=now_ms).contains(&end)));
+        let needs_fold = self == Self::Merge && object.may_hide_data(now_ms);
         let values = object.siblings().iter().filter(|(_, sibling)| !sibling.is_tombstone());
         let hidden = values.filter(|(dot, sibling)| match self {
             Self::Merge => needs_fold,
