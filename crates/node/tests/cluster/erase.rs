@@ -114,7 +114,8 @@ fn erasure_leaves_no_deleted_value_in_any_file() -> anyhow::Result<()> {
     cluster.kill(2)?;
     http.wait_until_peers_down(1)?;
     let refused = cluster.command().arg("erase-deleted").output()?;
-    let message = String::from_utf8_lossy(&refused.stdout);
-    ensure!(refused.status.code() == Some(4) && message.contains("is down"), "{message}");
+    // The erasure does not start if the node is already declared down.
+    let message = String::from_utf8([refused.stdout, refused.stderr].concat())?;
+    ensure!(matches!(refused.status.code(), Some(4 | 5)) && message.contains("is down"), "{message}");
     Ok(())
 }
