@@ -134,9 +134,9 @@ impl AdaptiveThrottle {
         Self { quantile, config: ThrottleConfig { target_p99: target_us, ..self.config }, ..self }
     }
 
-    /// Lowers the rate to `rate` if it is higher. It can grow again from there.
-    pub fn lower_to(&mut self, rate: u64) {
-        self.rate = self.rate.min(rate.max(1));
+    /// Continues from `rate`, or from the maximum if that is lower.
+    pub fn set_rate(&mut self, rate: u64) {
+        self.rate = rate.clamp(1, self.max_rate);
     }
 
     /// Replaces the configured maximum rate, or restores it if `max_rate` is `None`.

@@ -15,7 +15,7 @@ use gramme_admission::{AdaptiveThrottle, ThrottleConfig};
 use gramme_api::Job;
 use gramme_base::TokenBucket;
 
-use self::worker_limit::{SAMPLE_INTERVAL_US, WorkerLimit};
+use self::worker_limit::{SAMPLE_INTERVAL_US, Usage, WorkerLimit};
 use crate::ids::Instant;
 use crate::step_context::StepContext;
 use crate::timers::Timer;
@@ -281,6 +281,11 @@ fn adapt_to_workers(shards: &mut [Demands<'_>], disk_rate: u64) -> u64 {
     let spent: Cost =
         shards.iter().flat_map(|(cx, _)| &cx.budget.accounts).map(|account| account.spent).sum();
     let was_limited = shards.iter().any(|(cx, _)| cx.budget.has_clients() && cx.budget.has_limited_job());
+    let usage = match shards[0].0.budget.load {
+        _ if !was_limited => Usage::Unused,
+        Load::ClientsAndJobs => Usage::Measured,
+        Load::Clients | Load::NoClients => Usage::Unmeasured,
+    };
     for (cx, _) in &mut *shards {
         cx.budget.load = match requests >= MIN_CLIENT_REQUESTS {
             false => Load::NoClients,
@@ -294,7 +299,7 @@ fn adapt_to_workers(shards: &mut [Demands<'_>], disk_rate: u64) -> u64 {
     for (cx, _) in others {
         leader.throttle.take_latencies(&mut cx.budget.worker_limit.throttle);
     }
-    let worker_rate = leader.update(was_limited, disk_rate);
+    let worker_rate = leader.update(usage, disk_rate);
     first.stats.worker_wait_p90_us = leader.throttle.tail_us();
     let rate = if first.budget.has_clients() { worker_rate } else { disk_rate };
     // A limit that only waits to be used holds nothing back.

@@ -77,6 +77,17 @@ fn limit_starts_low_beside_clients_and_grows_while_workers_are_prompt() {
 }
 
 #[test]
+fn limit_doubles_only_until_requests_wait() {
+    let rows_after_start = |wait_us| {
+        let mut node = Node::new();
+        node.run(6, true, wait_us);
+        node.run(1, true, wait_us)
+    };
+    let [prompt, waiting] = [1_500, 2_500].map(rows_after_start);
+    assert!(prompt > 4_000 && waiting < 2_000, "{prompt} and {waiting} rows per second");
+}
+
+#[test]
 fn waiting_requests_slow_down_the_rows_of_peers_but_never_stop_them() {
     let mut node = Node::new();
     node.run(12, true, 0);
