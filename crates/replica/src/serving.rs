@@ -35,7 +35,8 @@ pub(crate) struct Serving {
 
 impl Serving {
     pub(crate) fn demand(&self, cx: &StepContext) -> Demand {
-        if self.waiting.is_empty() && !cx.budget.has_spent(Job::Serving) {
+        // Peers always send a few requests, which must not halve the share of a recovery.
+        if self.waiting.is_empty() && !cx.budget.needs_share(Job::Serving) {
             Demand::Idle
         } else {
             Demand::High

@@ -110,6 +110,8 @@ pub struct Budget {
     pub throttle: AdaptiveThrottle,
     worker_limit: WorkerLimit,
     accounts: [Account; Job::ALL.len()],
+    /// The rate of a job that was idle at the last division, in bytes per second.
+    idle_rate: u64,
     /// The number of requests since the last division, from this node's clients or from those of peers.
     requests: u64,
     load: Load,
@@ -142,6 +144,7 @@ impl Budget {
             throttle: AdaptiveThrottle::new(config),
             worker_limit: WorkerLimit::new(config),
             accounts: Job::ALL.map(|_| account.clone()),
+            idle_rate: config.min_rate,
             requests: 0,
             load: Load::NoClients,
             sample_at: None,
@@ -178,6 +181,12 @@ impl Budget {
     #[must_use]
     pub const fn share(&self, job: Job) -> u64 {
         self.accounts[job as usize].share
+    }
+
+    /// Returns `true` if `job` has used at least half of the rate of an idle job since the last division.
+    #[must_use]
+    pub const fn needs_share(&self, job: Job) -> bool {
+        self.accounts[job as usize].spent.0 >= self.idle_rate / 2
     }
 
     /// Returns `true` if `job` was charged since the last division.
@@ -244,6 +253,7 @@ pub fn divide(shards: &mut [Demands<'_>]) {
     // A job that starts during the interval gets an even share until the next one.
     let even_share = available / (shards.len() * Job::ALL.len()) as u64;
     for (cx, demands) in &mut *shards {
+        cx.budget.idle_rate = even_share;
         for ((job, demand), account) in Job::ALL.into_iter().zip(*demands).zip(&mut cx.budget.accounts) {
             let spent = std::mem::take(&mut account.spent);
             account.share = match job {

@@ -18,18 +18,20 @@ const WINDOW: usize = 64;
 struct Node {
     harness: Harness,
     in_flight: usize,
+    /// The number of rows that C still has to send.
+    unsent: usize,
 }
 
 impl Node {
     fn new() -> Self {
         let mut harness = harness_with_throttle(3, ThrottleConfig::DEFAULT);
         harness.connect();
-        Self { harness, in_flight: 0 }
+        Self { harness, in_flight: 0, unsent: usize::MAX }
     }
 
     /// Runs for `seconds`, in which each timer waits `wait_us` for the worker. Returns the number of rows stored per second.
     fn run(&mut self, seconds: u64, has_clients: bool, wait_us: u64) -> u64 {
-        let Self { harness, in_flight } = self;
+        let Self { harness, in_flight, unsent } = self;
         let key = Key::new("default", "b", "row").expect("valid parts");
         let object = version(1, "v").1.into();
         let repair = Repair { header: harness.header_for(&key), key, position: Default::default(), object };
@@ -42,8 +44,10 @@ impl Node {
                 let layout = harness.replica.layout().id();
                 let read = ReadDigests { layout, offset: 0, hashes: vec![1], ordered_keys: Vec::new() };
                 let reads = has_clients.then_some(PeerMessage::ReadDigests(read));
-                let rows = std::iter::repeat_n(PeerMessage::Repair(repair.clone()), WINDOW - *in_flight);
-                *in_flight = WINDOW;
+                let count = (WINDOW - *in_flight).min(*unsent);
+                let rows = std::iter::repeat_n(PeerMessage::Repair(repair.clone()), count);
+                *in_flight += count;
+                *unsent -= count;
                 for message in reads.into_iter().chain(rows) {
                     harness.step(Input::Message { from: C, id: RequestId(0), message });
                 }
@@ -100,6 +104,16 @@ fn waiting_requests_slow_down_the_rows_of_peers_but_never_stop_them() {
     assert!((80_000..=100_000).contains(&stats.worker_wait_p90_us), "{}", stats.worker_wait_p90_us);
     assert!(stats.background_throttled_seconds > 0);
     assert!(stats.background_share_bytes_per_second[Job::Serving as usize] > 0);
+}
+
+#[test]
+fn few_rows_of_peers_take_no_share_from_other_jobs() {
+    let mut node = Node::new();
+    for _ in 0..5 {
+        node.unsent = 5;
+        assert_eq!(node.run(1, true, 0), 5);
+    }
+    assert_eq!(node.harness.replica.stats().background_share_bytes_per_second[Job::Serving as usize], 0);
 }
 
 #[test]
