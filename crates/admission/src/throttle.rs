@@ -7,7 +7,8 @@
 //!
 //! A slow disk misses the target even without background work. The latency that remains near the minimum rate
 //! is the *baseline*, and the target is raised to twice the baseline. A baseline expires, because the disk or
-//! the load may have changed. If the disk is still slow, the rate then falls, and it is measured again.
+//! the load may have changed. If the disk is still slow, the rate then falls, and it is measured again. It also ends
+//! with the first busy period whose latency is less than half of it, because it may have measured a passing overload.
 
 use hdrhistogram::Histogram;
 
@@ -176,7 +177,7 @@ impl AdaptiveThrottle {
         self.latencies.reset();
         let min_rate = self.config.min_rate.min(self.max_rate);
         let max_rate = self.max_rate;
-        let target = self.update_target();
+        let target = self.update_target(is_idle);
         // A disk that sustains only a small part of the maximum needs small steps.
         let step = (self.rate / 4).max(min_rate).min(max_rate.div_ceil(INCREASE_STEPS));
         self.rate = match self.tail_us {
@@ -191,9 +192,12 @@ impl AdaptiveThrottle {
     }
 
     /// Updates the baseline with the period that has just ended, and returns the latency target.
-    fn update_target(&mut self) -> u64 {
+    fn update_target(&mut self, is_idle: bool) -> u64 {
         let ThrottleConfig { min_rate, target_p99, .. } = self.config;
         let max_target = target_p99.saturating_mul(MAX_TARGET_FACTOR);
+        if !is_idle && self.tail_us < self.baseline.micros / 2 {
+            self.baseline = Baseline::default();
+        }
         if self.rate > min_rate.saturating_mul(8) {
             self.baseline.samples.clear();
         } else if self.rate <= min_rate.saturating_mul(2) && self.tail_us <= max_target {

@@ -126,6 +126,16 @@ fn node_without_clients_is_not_limited_by_its_workers() {
 }
 
 #[test]
+fn passing_overload_does_not_raise_the_tolerated_wait() {
+    let mut node = Node::new();
+    node.run(15, true, 70_000);
+    node.run(2, true, 0);
+    node.run(6, true, 40_000);
+    let rows = node.run(1, true, 40_000);
+    assert!(rows < 400, "{rows} rows per second");
+}
+
+#[test]
 fn wait_that_clients_cause_alone_does_not_starve_background_work() {
     let mut node = Node::new();
     node.run(20, true, 10_000);
