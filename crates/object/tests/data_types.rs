@@ -482,6 +482,35 @@ fn fold_erases_losers_of_concurrent_writes() {
 }
 
 #[test]
+fn fold_erases_integer_that_a_reset_has_subtracted() {
+    let has_number = |object: &Object| object.encode().windows(6).any(|bytes| bytes == b"471108");
+    for history in [
+        "0 set 471108,0 getset0",
+        "0 set 471108 50,0 getset0",
+        "0 set 471108 50,0 incr 0,0 getdel",
+        "0 set 471108,1 merge 0,1 getset0,1 incr 0,0 merge 1,0 getset0,0 incr 0",
+    ] {
+        let reset = play(&format!("{history},1 merge 0"));
+        assert!(has_number(&reset.objects[0]) && reset.objects[0].may_hide_data(reset.now), "{history}");
+        let folded = play_on(reset.clone(), "0 fold");
+        assert!(!has_number(&folded.merged()) && !folded.merged().may_hide_data(reset.now), "{history}");
+        for concurrent in
+            ["", "1 incr 0", "1 getset0", "1 getdel", "1 del", "1 set 7", "1 expire 9", "2 incr 0"]
+        {
+            let [with, without] =
+                [&folded, &reset].map(|replicas| play_on(replicas.clone(), concurrent).merged());
+            for now in [reset.now, reset.now + 60] {
+                assert_eq!(
+                    render_visible(&with, now),
+                    render_visible(&without, now),
+                    "{history},{concurrent}"
+                );
+            }
+        }
+    }
+}
+
+#[test]
 fn fold_changes_no_value_and_leaves_nothing_hidden() {
     let mut rng = StdRng::seed_from_u64(3);
     let histories: usize = gramme_base::test_size!(quick: 24, full: 300);

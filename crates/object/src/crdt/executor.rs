@@ -75,10 +75,12 @@ impl CommandExecutor {
     /// Applies one command. Takes O(log n) time per field or member that it names, if the key has n.
     #[expect(clippy::too_many_lines, reason = "a table with one short arm per command")]
     pub(crate) fn run(&mut self, command: &Command) -> Result<Reply, CommandError> {
+        if matches!(command, Command::Fold) {
+            self.fold();
+            return Ok(Reply::Number(0));
+        }
         // An earlier delete may have left a deadline that applies to concurrent writes.
         let leftover_deadline = self.state.explicit_deadline().unwrap_or(NEVER);
-        self.is_changed |=
-            matches!(command, Command::Fold) && self.state.may_hide_data(self.origin.timestamp.millis());
         self.state.prepare_command(self.writer());
         self.state.expire(self.origin.timestamp.millis());
         let kind = self.state.kind();
@@ -197,10 +199,7 @@ impl CommandExecutor {
                     true
                 })?
             }
-            Command::Fold => {
-                self.state.remove_losers();
-                None
-            }
+            Command::Fold => unreachable!("a fold has returned above"),
             Command::TestNext => {
                 reply = Some(Reply::Number(gramme_base::ClusterVersion::TEST_NEXT.0.into()));
                 None
@@ -217,6 +216,22 @@ impl CommandExecutor {
         }
         self.is_changed |= number.is_some();
         Ok(reply.unwrap_or(Reply::Number(number.unwrap_or(0))))
+    }
+
+    /// Removes the data that no read returns. Unlike other commands, it leaves the deadline of an absent key as it is, because a
+    /// new one would apply to a key that is created concurrently.
+    fn fold(&mut self) {
+        let now = self.origin.timestamp.millis();
+        self.is_changed |= self.state.may_hide_data(now);
+        self.state.prepare_command(self.writer());
+        if self.state.has_expired(now) {
+            self.state.expire(now);
+        }
+        self.state.remove_losers();
+        if let Some(anchor) = self.state.remove_subtracted_integer() {
+            // The counter must still exist, and a concurrent delete must still remove it.
+            self.add(None, 0, Some(anchor));
+        }
     }
 
     /// Returns the version that the commands have produced.

@@ -16,7 +16,7 @@ use anyhow::{Context, bail};
 use bytes::Bytes;
 use gramme_api::{ClientGet, ClientPut, ClientRequest, Response, Scope};
 use gramme_object::gramme_vclock::Dot;
-use gramme_object::{Command, Expiry, Key, Object, WriteOp};
+use gramme_object::{Command, Expiry, Key, Object, Timestamp, WriteOp};
 use gramme_quorum::{GetOptions, PutOptions, Quorum};
 use gramme_storage::raw::{Row, RowKey, Store};
 
@@ -58,6 +58,8 @@ pub(super) struct HiddenValues {
     cause: Cause,
     /// The time by which the values had expired, in Unix milliseconds.
     now_ms: u64,
+    /// The timestamp of the newest version that the scan has found.
+    newest: Timestamp,
     versions: Vec<Dot>,
     /// The error of the last attempt to replace them.
     failure: Option<String>,
@@ -79,8 +81,13 @@ impl HiddenValues {
         } else {
             Cause::Expiry
         };
-        let versions = cause.versions(&object, now_ms);
-        Ok((!versions.is_empty()).then_some(Self { name, key, cause, now_ms, versions, failure: None }))
+        Ok(Self::in_object(name, key, cause, &object, now_ms))
+    }
+
+    fn in_object(name: RowKey, key: Key, cause: Cause, object: &Object, now_ms: u64) -> Option<Self> {
+        let newest = object.newest_timestamp();
+        let versions = cause.versions(object, now_ms);
+        (!versions.is_empty()).then_some(Self { name, key, cause, now_ms, newest, versions, failure: None })
     }
 
     /// Returns `true` if the row still had one of the versions after the last attempt to replace them.
@@ -109,10 +116,18 @@ impl HiddenValues {
 
     fn refresh(&mut self, store: &Store) -> anyhow::Result<()> {
         let row = store.get(&self.name).context("cannot read a key")?;
-        let object = row.map(decode).transpose()?.unwrap_or_default();
-        let current = self.cause.versions(&object, self.now_ms);
-        self.versions.retain(|dot| current.contains(dot));
+        self.follow(&row.map(decode).transpose()?.unwrap_or_default());
         Ok(())
+    }
+
+    /// Finds the versions of `object` that still hold the values. Those that were hidden later are ignored, so that the erasure
+    /// of a busy key ends.
+    fn follow(&mut self, object: &Object) {
+        let mut current = self.cause.versions(object, self.now_ms);
+        // An application's write copies inert assignments to its new version.
+        let has_copy = |dot| self.cause == Cause::Merge && object.has_inert_assignment(dot, self.newest);
+        current.retain(|dot| self.versions.contains(dot) || has_copy(*dot));
+        self.versions = current;
     }
 
     async fn rewrite(&self, handle: &Handle) -> Result<(), RequestError> {
@@ -162,9 +177,68 @@ async fn is_last_write_wins(handle: &Handle, key: &Key) -> anyhow::Result<bool> 
 #[cfg(test)]
 mod tests {
     use gramme_object::gramme_vclock::{Actor, Context};
-    use gramme_object::{Content, Sibling, Timestamp};
+    use gramme_object::{
+        CommandContext, CommandOutcome, Content, Freshness, Mutation, NewVersion, REDIS_TYPE, Sibling,
+        TimeBounds,
+    };
+    use gramme_storage::raw::Namespace;
 
     use super::*;
+
+    /// Returns the result of `command`, which `actor` runs at `now_ms`.
+    fn write(object: &Object, actor: u64, now_ms: u64, command: Command) -> Object {
+        let dot = Dot::new(Actor(actor), now_ms);
+        let context = CommandContext {
+            time: TimeBounds::exact(now_ms),
+            new_version: NewVersion { dot, stamp: Timestamp::from_millis(now_ms), random: 0 },
+            node: actor,
+            freshness: Freshness::Partial,
+            is_replicated: true,
+            stable_before_ms: 0,
+            delivered_before_ms: 0,
+            ttl: 0,
+            ttl_start_ms: 0,
+            max_collection_bytes: 1_000,
+            max_string_bytes: 1_000,
+            patches: None,
+        };
+        match object.apply_commands(&Mutation::new(WriteOp::Commands(vec![command])), context) {
+            Ok(CommandOutcome::Changed(result, _)) => result.state,
+            other => panic!("the command has changed nothing: {other:?}"),
+        }
+    }
+
+    fn set_field(name: &'static str) -> Command {
+        Command::SetFields([(name.into(), "value".into())].into())
+    }
+
+    /// Returns the result of two concurrent assignments to the field `name`, from `now_ms` on.
+    fn contest(object: &Object, name: &'static str, now_ms: u64) -> Object {
+        let mut merged = write(object, 1, now_ms, set_field(name));
+        merged.merge(&write(object, 2, now_ms + 1, set_field(name)));
+        merged
+    }
+
+    #[test]
+    fn loser_is_followed_into_the_versions_of_other_writes() {
+        let key = Key::new(REDIS_TYPE, "0", "hash").expect("the name is valid");
+        let name = RowKey { namespace: Namespace::Data, hash: 0, key: Bytes::new() };
+        let scanned = contest(&Object::new(), "contested", 1);
+        let mut hidden = HiddenValues::in_object(name, key, Cause::Merge, &scanned, 10).expect("has a loser");
+
+        let copied = write(&scanned, 1, 11, set_field("other"));
+        hidden.follow(&copied);
+        assert!(hidden.is_stored(), "a write before the fold has copied the loser");
+
+        let mut raced = write(&copied, 3, 12, Command::Fold);
+        raced.merge(&write(&copied, 1, 13, set_field("other")));
+        hidden.follow(&raced);
+        assert!(hidden.is_stored(), "a write beside the fold has copied the loser");
+
+        let busy = contest(&write(&raced, 3, 14, Command::Fold), "later", 15);
+        hidden.follow(&write(&busy, 1, 17, set_field("other")));
+        assert!(!hidden.is_stored(), "a later loser must not delay the erasure");
+    }
 
     #[test]
     fn losers_and_expired_values_are_hidden_but_siblings_are_not() {
