@@ -137,6 +137,8 @@ pub(super) struct Usage {
     pub(super) object_bytes: u64,
     pub(super) engine_bytes: u64,
     pub(super) seen_set_bytes: u64,
+    pub(super) background_rate_limit_bytes_per_second: u64,
+    pub(super) worker_wait_p90_us: u64,
 }
 
 pub(super) struct Sample {
@@ -152,6 +154,10 @@ impl Sample {
     /// Returns the highest value among the nodes.
     pub(super) fn max(&self, measure: fn(&Usage) -> u64) -> u64 {
         self.nodes.iter().map(measure).max().unwrap_or_default()
+    }
+
+    fn each(&self, measure: fn(&Usage) -> u64) -> Vec<u64> {
+        self.nodes.iter().map(measure).collect()
     }
 }
 
@@ -277,7 +283,7 @@ impl Recorder {
         };
         println!(
             "{:5} s      {:6} operations  p50 {:7.1} ms  p90 {:7.1} ms  p99 {:7.1} ms  failed {:4}  memory {:4} MB  \
-             disk {:?} MB  files {:4}  keys {}  steal {steal_percent:.0} %",
+             disk {:?} MB  files {:4}  keys {}  limit {:?} MB/s  wait {:?} ms  steal {steal_percent:.0} %",
             sample.end.as_secs(),
             sample.results.latencies.len(),
             sample.results.quantile_ms(0.5),
@@ -285,9 +291,11 @@ impl Recorder {
             sample.results.quantile_ms(0.99),
             sample.results.failed(),
             sample.max(|usage| usage.memory_bytes) / 1_000_000,
-            Vec::from_iter(sample.nodes.iter().map(|usage| usage.disk_bytes / 1_000_000)),
+            sample.each(|usage| usage.disk_bytes / 1_000_000),
             sample.max(|usage| usage.open_files),
             sample.max(|usage| usage.keys),
+            sample.each(|usage| usage.background_rate_limit_bytes_per_second / 1_000_000),
+            sample.each(|usage| usage.worker_wait_p90_us / 1_000),
         );
         record.samples.push(sample);
     }

@@ -403,6 +403,7 @@ mod tests {
                 keys: 525_000,
                 object_bytes: 2_100 * MB,
                 seen_set_bytes: 295_000,
+                ..Usage::default()
             };
             change(second, &mut usage);
             record.samples.push(Sample {
