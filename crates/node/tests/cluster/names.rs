@@ -1,14 +1,15 @@
 //! Tests that a name means the same data in every interface, or that the request fails and gives the right form.
 
+use std::fs;
+
 use anyhow::ensure;
 use gramme_client::{BucketType, Client, Config, Error, GetError, PutError};
 use gramme_testkit::programs::text;
 use gramme_testkit::proxy::PathFaults;
 use gramme_testkit::redis::{RawClient, set_strict_keys};
 use gramme_testkit::{TestCluster, supervise, wait_for};
-
-/// The number of times that a test may lose its race with repair. Each attempt takes several seconds.
-const MAX_HIDE_ATTEMPTS: u32 = 10;
+use rustix::process::Signal;
+use xtask::run::output;
 
 fn expect(cluster: &TestCluster, command: &str, code: i32, part: &str) -> anyhow::Result<String> {
     crate::backup::expect(cluster, &Vec::from_iter(command.split(' ')), code, part)
@@ -71,45 +72,37 @@ fn database_with_only_strict_keys_is_not_empty() -> anyhow::Result<()> {
     })
 }
 
-/// Writes `lock` at an isolated node, and makes that name strict after the healing. Returns `false` if repair was faster, so that
-/// the change has found the key.
-fn try_to_hide_key(cluster: &TestCluster) -> anyhow::Result<bool> {
-    let node = cluster.http(0);
-    let mut isolated = RawClient::connect(cluster.redis(2))?;
-    cluster.separate(&[2], PathFaults { is_blocked: true, ..PathFaults::default() });
-    node.wait_until_peers_down(1)?;
-    cluster.http(2).wait_until_peers_down(2)?;
-    isolated.expect("SET lock outdated", "+OK|")?;
-    cluster.separate(&[2], PathFaults::default());
-    let mut is_hidden = false;
-    wait_for("all nodes respond to the change", || match set_strict_keys(&node, "lock") {
-        Ok(()) => {
-            is_hidden = true;
-            true
-        }
-        Err(error) => error.to_string().contains("would become strict"),
-    })?;
+/// Makes the name `lock` strict, and writes its plain key at an isolated node whose disk is a snapshot from before that change.
+fn hide_plain_key(cluster: &mut TestCluster) -> anyhow::Result<()> {
+    let data = cluster.node_dir(2).join("data");
+    let snapshot = cluster.node_dir(2).join("snapshot");
+    cluster.stop(2, Signal::TERM)?;
+    output("cp", &["-a", &text(&data), &text(&snapshot)])?;
+    cluster.restart(2)?;
     cluster.wait_until_stable()?;
-    if !is_hidden {
-        RawClient::connect(cluster.redis(0))?.query("DEL lock")?;
-    }
-    Ok(is_hidden)
+    wait_for("all nodes respond to the change", || set_strict_keys(&cluster.http(0), "lock").is_ok())?;
+
+    cluster.stop(2, Signal::TERM)?;
+    fs::remove_dir_all(&data)?;
+    fs::rename(&snapshot, &data)?;
+    cluster.separate(&[2], PathFaults { is_blocked: true, ..PathFaults::default() });
+    cluster.restart(2)?;
+    wait_for("the isolated node accepts the write", || {
+        RawClient::connect(cluster.redis(2))
+            .is_ok_and(|mut redis| redis.expect("SET lock outdated", "+OK|").is_ok())
+    })?;
+    cluster.separate(&[2], PathFaults::default());
+    cluster.wait_until_ready()?;
+    cluster.wait_until_stable()
 }
 
 #[test]
 fn hidden_plain_key_is_reached_only_on_request() -> anyhow::Result<()> {
     supervise!();
-    let cluster = TestCluster::builder(3).proxy().start()?;
+    let mut cluster = TestCluster::builder(3).proxy().start()?;
+    expect(&cluster, "props 0 r=1 w=1", 0, "")?;
+    hide_plain_key(&mut cluster)?;
     let run = |command: &str, code, part| expect(&cluster, command, code, part);
-    run("props 0 r=1 w=1", 0, "")?;
-    let mut attempts = 1;
-    while !try_to_hide_key(&cluster)? {
-        ensure!(
-            attempts < MAX_HIDE_ATTEMPTS,
-            "repair was faster than the change of strict_keys in all {attempts} attempts"
-        );
-        attempts += 1;
-    }
     run("props 0 r=all w=all", 0, "")?;
 
     run("get 0/lock --hidden", 0, "outdated")?;
