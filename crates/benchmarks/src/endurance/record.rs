@@ -138,7 +138,7 @@ pub(super) struct Usage {
     pub(super) engine_bytes: u64,
     pub(super) seen_set_bytes: u64,
     pub(super) background_rate_limit_bytes_per_second: u64,
-    pub(super) worker_wait_p90_us: u64,
+    pub(super) worker_wait_p90_seconds: f64,
 }
 
 pub(super) struct Sample {
@@ -295,7 +295,7 @@ impl Recorder {
             sample.max(|usage| usage.open_files),
             sample.max(|usage| usage.keys),
             sample.each(|usage| usage.background_rate_limit_bytes_per_second / 1_000_000),
-            sample.each(|usage| usage.worker_wait_p90_us / 1_000),
+            sample.each(|usage| (usage.worker_wait_p90_seconds * 1e3) as u64),
         );
         record.samples.push(sample);
     }

@@ -280,6 +280,9 @@ pub(super) fn problems(record: &Record, memory_budget_bytes: u64) -> Vec<String>
             ));
         }
     }
+    if !record.samples.is_empty() && record.samples.iter().all(|sample| sample.nodes.is_empty()) {
+        problems.push("no node has reported its resources, so they were not checked".to_owned());
+    }
     let memory = peak(record, |usage| usage.memory_bytes);
     if memory > memory_budget_bytes {
         problems
@@ -419,6 +422,15 @@ mod tests {
     fn assert_problem(record: &Record, expected: &str) {
         let found = problems(record, u64::MAX);
         assert!(found.iter().any(|problem| problem.contains(expected)), "{found:?}");
+    }
+
+    #[test]
+    fn run_without_measured_resources_fails() {
+        let mut record = run_with(|_, _| {});
+        for sample in &mut record.samples {
+            sample.nodes.clear();
+        }
+        assert_problem(&record, "no node has reported");
     }
 
     #[test]
