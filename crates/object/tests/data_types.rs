@@ -468,7 +468,7 @@ fn fold_erases_losers_of_concurrent_writes() {
         ("1 hset 1 secret,0 hset 1 public,0 merge 1", b"secret"),
         ("1 hset 1 secret,0 hset 1 public,0 merge 1,0 hset 2 other", b"secret"),
         ("1 zadd 1 7.25,0 zadd 1 3,0 merge 1,0 zadd 2 1", &score_bytes),
-        ("1 zadd 1 9,0 zaddgt 1 7.25,0 merge 1", &score_bytes),
+        ("1 zadd 1 7.25,0 zaddgt 1 9,0 merge 1", &score_bytes),
     ] {
         let has_loser = |object: &Object| object.encode().windows(loser.len()).any(|bytes| bytes == loser);
         let merged = play(history);
@@ -482,24 +482,37 @@ fn fold_erases_losers_of_concurrent_writes() {
 }
 
 #[test]
-fn fold_erases_integer_that_a_reset_has_subtracted() {
-    let has_number = |object: &Object| object.encode().windows(6).any(|bytes| bytes == b"471108");
-    for history in [
-        "0 set 471108,0 getset0",
-        "0 set 471108 50,0 getset0",
-        "0 set 471108 50,0 incr 0,0 getdel",
-        "0 set 471108,1 merge 0,1 getset0,1 incr 0,0 merge 1,0 getset0,0 incr 0",
+fn reset_removes_an_integer_that_was_never_incremented() {
+    let reset = play("0 set 471108,1 merge 0,0 getset0");
+    assert!(!reset.merged().encode().windows(6).any(|bytes| bytes == b"471108"));
+    for (concurrent, expected) in [
+        ("", "value=0"),
+        ("1 incr 0", "value=1"),
+        ("1 getset0", "value=0"),
+        ("1 del", ""),
+        ("1 set 7", "value=7"),
     ] {
-        let reset = play(&format!("{history},1 merge 0"));
-        assert!(has_number(&reset.objects[0]) && reset.objects[0].may_hide_data(reset.now), "{history}");
-        let folded = play_on(reset.clone(), "0 fold");
-        assert!(!has_number(&folded.merged()) && !folded.merged().may_hide_data(reset.now), "{history}");
-        for concurrent in
-            ["", "1 incr 0", "1 getset0", "1 getdel", "1 del", "1 set 7", "1 expire 9", "2 incr 0"]
-        {
-            let [with, without] =
-                [&folded, &reset].map(|replicas| play_on(replicas.clone(), concurrent).merged());
-            for now in [reset.now, reset.now + 60] {
+        let merged = play_on(reset.clone(), concurrent).merged();
+        assert_eq!(render_visible(&merged, reset.now), expected, "{concurrent}");
+    }
+}
+
+#[test]
+fn fold_does_not_affect_concurrent_writes() {
+    // The last write gives each key two versions, so that a fold has something to do.
+    for history in [
+        "0 set 9 50,0 incr 0,0 getdel,2 del,2 wait 1,0 set 9 50,0 incr 0,0 getdel",
+        "0 set 9,0 incr 0,0 getset0,0 incr 0,2 incr 0",
+        "2 set 1,0 set 9 50,0 del",
+        "0 hset 1 a,0 expire 50,2 hset 1 b",
+    ] {
+        let before = play(&format!("{history},0 merge 2,1 merge 0"));
+        let folded = play_on(before.clone(), "0 fold");
+        assert_ne!(folded.objects[0], before.objects[0], "{history}");
+        for concurrent in ["incr 0", "getset0", "getdel", "del", "set 7", "expire 9", "hset 1 c", "hdel 1"] {
+            let [with, without] = [&folded, &before]
+                .map(|replicas| play_on(replicas.clone(), &format!("1 {concurrent}")).merged());
+            for now in [before.now, before.now + 60] {
                 assert_eq!(
                     render_visible(&with, now),
                     render_visible(&without, now),
@@ -508,6 +521,31 @@ fn fold_erases_integer_that_a_reset_has_subtracted() {
             }
         }
     }
+}
+
+#[test]
+fn concurrent_folds_keep_a_contested_member() {
+    let merged = play("0 zadd 1 100,1 zadd 1 50,2 zaddgt 1 70,0 merge 1,2 merge 0,0 fold,2 fold").merged();
+    assert_eq!(render_visible(&merged, 0), "z1=70");
+}
+
+#[test]
+fn patch_beside_a_fold_has_residue_of_a_removal() {
+    let fields: String = (1..300).map(|field| format!("0 hset {field} a,")).collect();
+    let absorbing = Replicas {
+        absorb_percent: PatchPolicy::DEFAULT.absorb_percent,
+        max_bytes: Some(100_000),
+        ..with_patches()
+    };
+    let removed = play_on(absorbing, &format!("{fields}0 fold,0 hdel 1,1 merge 0"));
+    let limit = removed.objects[0].newest_timestamp();
+    let has_residue = |replicas: &Replicas| {
+        let object = replicas.merged();
+        object.siblings().iter().any(|(dot, _)| object.has_residue(*dot, limit))
+    };
+    let raced = play_on(removed, "0 fold,1 hset 2 x");
+    assert!(has_residue(&raced));
+    assert!(!has_residue(&play_on(raced, "0 merge 1,0 fold,0 hdel 3")));
 }
 
 #[test]

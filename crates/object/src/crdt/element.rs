@@ -4,6 +4,8 @@
 //! further ones. An element is immutable and is identified by the write that created it. The exception is a
 //! count, whose total its writer updates in place.
 
+use std::cmp::Reverse;
+
 use bytes::Bytes;
 use gramme_base::planted;
 use gramme_vclock::Actor;
@@ -291,10 +293,10 @@ pub(crate) fn applied_score(elements: &[Element]) -> Option<&Element> {
     let latest = assignments.clone().max_by_key(|element| (element.origin, element.assigned_score()))?;
     match latest.value {
         ElementValue::Score { if_greater: Some(true), .. } => {
-            assignments.max_by_key(|element| element.assigned_score())
+            assignments.max_by_key(|element| (element.assigned_score(), element.origin))
         }
         ElementValue::Score { if_greater: Some(false), .. } => {
-            assignments.min_by_key(|element| element.assigned_score())
+            assignments.min_by_key(|element| (element.assigned_score(), Reverse(element.origin)))
         }
         _ => Some(latest),
     }

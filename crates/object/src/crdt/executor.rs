@@ -228,10 +228,6 @@ impl CommandExecutor {
             self.state.expire(now);
         }
         self.state.remove_losers();
-        if let Some(anchor) = self.state.remove_subtracted_integer() {
-            // The counter must still exist, and a concurrent delete must still remove it.
-            self.add(None, 0, Some(anchor));
-        }
     }
 
     /// Returns the version that the commands have produced.
@@ -557,9 +553,20 @@ impl CommandExecutor {
     /// Each amount is subtracted separately and anchored at the write that added it, so that a concurrent
     /// delete of that write does not leave the counter negative. Returns the latest anchor, or `None` if the
     /// string is not an integer.
+    ///
+    /// An integer without counts is removed instead. No write changes it in place, and an erasure could not remove its subtraction.
     fn drain_counter(&mut self) -> Option<WriteOrigin> {
         let elements = self.state.key_elements_mut();
         let assigned = element::assigned_number(elements).filter(|_| !planted!(CrdtOverwriteCounter))?;
+        let has_counts = elements.iter().any(|element| element.count().is_some());
+        if !has_counts
+            && assigned != 0
+            && let Some(anchor) = element::assignment(elements).map(|element| element.anchor)
+        {
+            elements.retain(Element::is_deadline);
+            self.add(None, 0, Some(anchor));
+            return Some(anchor);
+        }
         elements.retain(|element| !element.is_counter_reset());
         self.take_over_counts(Kind::String, None);
         let elements = self.state.key_elements_mut();

@@ -226,7 +226,7 @@ impl CrdtState {
             }
         };
         let strings = self.key_elements.iter().filter(|element| !element.is_deadline() && !self.is_drained());
-        let mut oldest = strings.map(|element| (element.oldest_write(), Kind::String)).min();
+        let mut oldest = strings.map(|element| (element.anchor, Kind::String)).min();
         for kind in kinds {
             let mut candidate = self.clone();
             keep_entries(&mut candidate, kind);

@@ -1,10 +1,9 @@
 //! Finds the data that the versions of a key hold although no read returns it, so that a fold can erase it.
 //!
-//! Besides replaced layers and expired values, that includes *inert* assignments, which have no effect on the value. Other writes
-//! copy them, because a merge can depend on them:
+//! Besides replaced layers and expired values, that includes *residue*, which other writes copy because a merge can depend on it:
 //!
 //! - The loser of concurrent assignments to a field or score. A removal that has observed only the winner reveals it.
-//! - An assigned integer that a reset has subtracted.
+//! - The mark in a patch, which can have the name of a removed field or member.
 
 use bytes::Bytes;
 use gramme_vclock::Dot;
@@ -22,13 +21,13 @@ impl Object {
         self.merged_crdt().is_some_and(|state| state.may_hide_data(now_ms))
     }
 
-    /// Returns `true` if the version `dot` of a CRDT key has an assignment from up to `limit` that has no effect on its value.
+    /// Returns `true` if the version `dot` of a CRDT key has a losing assignment or a patch's mark from up to `limit`.
     ///
     /// Takes O(n log n) time for n fields or members.
     #[must_use]
-    pub fn has_inert_assignment(&self, dot: Dot, limit: Timestamp) -> bool {
+    pub fn has_residue(&self, dot: Dot, limit: Timestamp) -> bool {
         let state = self.single_version(dot).merged_crdt();
-        state.is_some_and(|state| state.inert_assignments().any(|origin| origin.timestamp <= limit))
+        state.is_some_and(|state| state.marks().chain(state.losers()).any(|origin| origin.timestamp <= limit))
     }
 }
 
@@ -39,7 +38,7 @@ impl CrdtState {
         self.merged_versions > 1
             || !self.patches().is_empty()
             || self.has_expired(now) && has_data()
-            || self.inert_assignments().next().is_some()
+            || self.losers().next().is_some()
     }
 
     /// Removes the assignments that a concurrent one hides. No value changes.
@@ -53,28 +52,15 @@ impl CrdtState {
         }
     }
 
-    /// Removes an assigned integer together with the counts that subtract it, and returns its anchor. The sum does not change.
-    pub(crate) fn remove_subtracted_integer(&mut self) -> Option<WriteOrigin> {
-        let anchor = self.subtracted_integer()?;
-        self.key_elements.retain(|element| match element.count() {
-            Some(_) => element.anchor != anchor,
-            None => element.is_deadline() || element.is_counter_reset(),
+    fn losers(&self) -> impl Iterator<Item = WriteOrigin> {
+        self.assignable_entries().flat_map(|(_, elements)| Vec::from_iter(losers(&elements)))
+    }
+
+    fn marks(&self) -> impl Iterator<Item = WriteOrigin> {
+        let elements = self.patches().iter().flat_map(|patch| {
+            (0..patch.len()).filter_map(|index| patch.entry(index)).flat_map(|entry| patch.elements(entry))
         });
-        Some(anchor)
-    }
-
-    /// Returns the anchor of the key's assigned integer, if resets have subtracted exactly that amount.
-    fn subtracted_integer(&self) -> Option<WriteOrigin> {
-        let anchor = element::assignment(&self.key_elements)?.anchor;
-        let assigned = element::assigned_number(&self.key_elements).filter(|number| *number != 0)?;
-        let counts = self.key_elements.iter().filter(|element| element.anchor == anchor);
-        let totals = counts.filter_map(Element::count).map(|count| count.total);
-        (totals.fold(assigned.into(), i128::saturating_add) == 0).then_some(anchor)
-    }
-
-    fn inert_assignments(&self) -> impl Iterator<Item = WriteOrigin> {
-        let losers = self.assignable_entries().flat_map(|(_, elements)| Vec::from_iter(losers(&elements)));
-        self.subtracted_integer().into_iter().chain(losers)
+        elements.filter(Element::is_mark).map(|element| element.origin)
     }
 
     fn assignable_entries(&self) -> impl Iterator<Item = (&[u8], Vec<Element>)> {
@@ -82,10 +68,12 @@ impl CrdtState {
     }
 }
 
-/// Returns the origins of the assignments to a field or score that another one hides.
+/// Returns the origins of the assignments to a field or score that a fold can remove.
+///
+/// The latest one is never among them, even if its condition lets another score apply. Otherwise two folds that have seen different
+/// assignments could remove each other's winner, and with it the member.
 fn losers(elements: &[Element]) -> impl Iterator<Item = WriteOrigin> {
-    let winner = element::applied_score(elements).or_else(|| element::assignment(elements));
-    let winner = winner.map(|winner| winner.origin);
-    let assignments = elements.iter().filter(|element| element.assigns_entry());
-    assignments.map(|element| element.origin).filter(move |origin| Some(*origin) != winner)
+    let origins = elements.iter().filter(|element| element.assigns_entry()).map(|element| element.origin);
+    let kept = [origins.clone().max(), element::applied_score(elements).map(|applied| applied.origin)];
+    origins.filter(move |origin| !kept.contains(&Some(*origin)))
 }

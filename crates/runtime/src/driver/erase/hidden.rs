@@ -124,8 +124,8 @@ impl HiddenValues {
     /// of a busy key ends.
     fn follow(&mut self, object: &Object) {
         let mut current = self.cause.versions(object, self.now_ms);
-        // An application's write copies inert assignments to its new version.
-        let has_copy = |dot| self.cause == Cause::Merge && object.has_inert_assignment(dot, self.newest);
+        // An application's write can copy the residue of earlier ones to its new version.
+        let has_copy = |dot| self.cause == Cause::Merge && object.has_residue(dot, self.newest);
         current.retain(|dot| self.versions.contains(dot) || has_copy(*dot));
         self.versions = current;
     }
