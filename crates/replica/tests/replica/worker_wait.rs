@@ -77,14 +77,14 @@ fn limit_starts_low_beside_clients_and_grows_while_workers_are_prompt() {
     let first = node.run(1, true, 0);
     node.run(12, true, 0);
     let later = node.run(1, true, 0);
-    assert!(first < 2_000 && later > 4_000, "{first} and {later} rows per second");
+    assert!(first < 600 && later > 4_000, "{first} and {later} rows per second");
 }
 
 #[test]
 fn limit_doubles_only_until_requests_wait() {
     let rows_after_start = |wait_us| {
         let mut node = Node::new();
-        node.run(6, true, wait_us);
+        node.run(8, true, wait_us);
         node.run(1, true, wait_us)
     };
     let [prompt, waiting] = [1_500, 2_500].map(rows_after_start);

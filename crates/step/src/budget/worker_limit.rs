@@ -16,8 +16,8 @@ const TARGET_WAIT_US: u64 = 4_000;
 /// The wait that shows no queue, in microseconds. Timers and their wake-ups are each rounded up to a millisecond.
 const PROMPT_WAIT_US: u64 = 2_100;
 const QUANTILE: f64 = 0.9;
-/// The limit at which new work starts, in bytes per second.
-const START_RATE: u64 = 8 << 20;
+/// The limit at which new work starts, in bytes per second. Repairs at this rate take about a tenth of a core.
+const START_RATE: u64 = 2 << 20;
 /// The number of intervals without use after which the limit falls back toward [`START_RATE`].
 const MAX_UNUSED_INTERVALS: u32 = 10;
 
