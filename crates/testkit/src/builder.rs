@@ -227,7 +227,7 @@ impl Builder {
 
     /// Writes the configuration file of the node at index `at`.
     fn create_node(&self, parent: &Path, at: usize) -> anyhow::Result<Node> {
-        let name = format!("n{}", at + 1);
+        let name = node_name(at);
         let quic_port = self.quic_ports.get(at).copied().map_or_else(free_port, Ok)?;
         let [http, redis, quic] =
             [free_port()?, free_port()?, quic_port].map(|port| format!("127.0.0.1:{port}"));
@@ -250,12 +250,18 @@ impl Builder {
     }
 }
 
+fn node_name(at: usize) -> String {
+    format!("n{}", at + 1)
+}
+
 impl TestCluster {
     /// Joins and starts another node, and returns the change that assigns partitions to it.
     pub fn join_node(&mut self) -> anyhow::Result<Change> {
         ensure!(self.dev.is_none() && self.proxy.is_none(), "cannot join a dev cluster or a proxied cluster");
         let at = self.nodes();
-        let mut node = self.options.create_node(&self.directory, at)?;
+        // After a removal, an existing node has the name of this index.
+        let unused = (at..usize::MAX).find(|at| !self.directory.join(node_name(*at)).exists());
+        let mut node = self.options.create_node(&self.directory, unused.context("no name is left")?)?;
         node.set_credentials(self.redis(0).ca.clone(), self.redis(0).secret.as_deref());
         self.nodes.push(node);
         Ok(self.join_from(at)?.remove(0))

@@ -231,10 +231,15 @@ impl Operator<'_> {
         self.wait_with("transfers --watch")
     }
 
+    /// Adds a node to the zone of the oldest one.
     fn add_node(&mut self) -> anyhow::Result<()> {
+        let status = self.cluster.http(0).status()?;
+        let oldest =
+            status.nodes.iter().find(|node| node.is_self).context("the status lacks its own node")?;
         self.cluster.join_node()?;
         self.recorder.observe(&self.cluster);
-        self.commit("plan add n4 --zone a")?;
+        let added = self.cluster.node_id(self.cluster.nodes() - 1)?;
+        self.commit(&format!("plan add {added} --zone {}", oldest.zone))?;
         self.deploy();
         Ok(())
     }
@@ -262,9 +267,10 @@ impl Operator<'_> {
         Ok(())
     }
 
+    /// Removes the oldest node.
     fn remove_node(&mut self) -> anyhow::Result<()> {
         ensure!(self.cluster.nodes() > 3, "add a node first");
-        self.commit("plan remove n1")?;
+        self.commit(&format!("plan remove {}", self.cluster.node_id(0)?))?;
         ensure!(self.cluster.wait_for_exit(0)? == Some(0), "the removed node has failed");
         fs::remove_dir_all(self.store(0))?;
         self.cluster.forget_node(0);

@@ -348,7 +348,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn event_needs_its_prerequisite_first() {
+    fn event_requires_earlier_prerequisite() {
         let error = check_order(&[Event::FullDisk, Event::LostDisk]).expect_err("the order is wrong");
         assert_eq!(error.to_string(), "--only must list lost-disk before full-disk");
         check_order(Event::value_variants()).expect("the default order is valid");

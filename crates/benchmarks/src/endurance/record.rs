@@ -146,6 +146,8 @@ pub(super) struct Sample {
     pub(super) results: Results,
     /// The usage of the nodes that responded.
     pub(super) nodes: Vec<Usage>,
+    /// The number of nodes that did not.
+    pub(super) silent_nodes: usize,
     /// The share of the CPU time since the previous sample that the hypervisor has withheld from this machine.
     pub(super) steal_percent: f64,
 }
@@ -270,7 +272,7 @@ impl Recorder {
         let mounted = nodes.iter().filter(|node| node.store.with_extension("img").exists());
         let mounted_bytes: u64 = mounted.map(|node| disk_usage(&node.store)).sum();
         let disk_bytes = disk_usage(directory).saturating_sub(mounted_bytes);
-        let nodes = nodes.iter().filter_map(|node| node.usage().ok()).collect();
+        let usages: Vec<_> = nodes.iter().filter_map(|node| node.usage().ok()).collect();
         let mut record = self.lock();
         record.peak_disk_bytes = record.peak_disk_bytes.max(disk_bytes);
         let cpu = CpuTicks::read().unwrap_or(record.cpu);
@@ -278,7 +280,8 @@ impl Recorder {
         let sample = Sample {
             end: record.elapsed(),
             results: std::mem::take(&mut record.current),
-            nodes,
+            silent_nodes: nodes.len() - usages.len(),
+            nodes: usages,
             steal_percent,
         };
         println!(

@@ -280,8 +280,8 @@ pub(super) fn problems(record: &Record, memory_budget_bytes: u64) -> Vec<String>
             ));
         }
     }
-    if !record.samples.is_empty() && record.samples.iter().all(|sample| sample.nodes.is_empty()) {
-        problems.push("no node has reported its resources, so they were not checked".to_owned());
+    if !record.samples.is_empty() && record.samples.iter().all(|sample| sample.silent_nodes > 0) {
+        problems.push("no sample includes all nodes, so their resources were not checked".to_owned());
     }
     let memory = peak(record, |usage| usage.memory_bytes);
     if memory > memory_budget_bytes {
@@ -413,6 +413,7 @@ mod tests {
                 end: Duration::from_secs(second),
                 results,
                 nodes: vec![usage],
+                silent_nodes: 0,
                 steal_percent: 0.0,
             });
         }
@@ -425,12 +426,12 @@ mod tests {
     }
 
     #[test]
-    fn run_without_measured_resources_fails() {
+    fn run_with_unmeasured_node_fails() {
         let mut record = run_with(|_, _| {});
         for sample in &mut record.samples {
-            sample.nodes.clear();
+            sample.silent_nodes = 1;
         }
-        assert_problem(&record, "no node has reported");
+        assert_problem(&record, "no sample includes all nodes");
     }
 
     #[test]
