@@ -167,6 +167,8 @@ impl CrdtWrite {
         self.can_grow |= command.can_grow();
         if matches!(command, Command::Fold) {
             self.patches = None;
+            self.executor.fold();
+            return Ok(Reply::Number(0));
         }
         let has_value = self.executor.state.kind().is_some();
         self.executor.run(command).inspect(|_| self.flow = self.flow.and(Flow::of(command, has_value)))

@@ -75,10 +75,6 @@ impl CommandExecutor {
     /// Applies one command. Takes O(log n) time per field or member that it names, if the key has n.
     #[expect(clippy::too_many_lines, reason = "a table with one short arm per command")]
     pub(crate) fn run(&mut self, command: &Command) -> Result<Reply, CommandError> {
-        if matches!(command, Command::Fold) {
-            self.fold();
-            return Ok(Reply::Number(0));
-        }
         // An earlier delete may have left a deadline that applies to concurrent writes.
         let leftover_deadline = self.state.explicit_deadline().unwrap_or(NEVER);
         self.state.prepare_command(self.writer());
@@ -199,13 +195,12 @@ impl CommandExecutor {
                     true
                 })?
             }
-            Command::Fold => unreachable!("a fold has returned above"),
             Command::TestNext => {
                 reply = Some(Reply::Number(gramme_base::ClusterVersion::TEST_NEXT.0.into()));
                 None
             }
-            // `CrdtWrite::run_all` passes scripts to an interpreter.
-            Command::Script(_) => return Err(CommandError::WrongType),
+            // `CrdtWrite` passes scripts to an interpreter, and calls `fold`.
+            Command::Script(_) | Command::Fold => return Err(CommandError::WrongType),
         };
         let creates_key = !exists && (command.can_grow() || matches!(command, Command::Increment { .. }));
         if creates_key && number.is_some() && self.ttl > 0 {
@@ -220,7 +215,7 @@ impl CommandExecutor {
 
     /// Removes the data that no read returns. Unlike other commands, it leaves the deadline of an absent key as it is, because a
     /// new one would apply to a key that is created concurrently.
-    fn fold(&mut self) {
+    pub(crate) fn fold(&mut self) {
         let now = self.origin.timestamp.millis();
         self.is_changed |= self.state.may_hide_data(now);
         self.state.prepare_command(self.writer());
