@@ -482,7 +482,7 @@ fn fold_erases_losers_of_concurrent_writes() {
 }
 
 #[test]
-fn reset_removes_an_integer_that_was_never_incremented() {
+fn reset_removes_integer_without_increments() {
     let reset = play("0 set 471108,1 merge 0,0 getset0");
     assert!(!reset.merged().encode().windows(6).any(|bytes| bytes == b"471108"));
     for (concurrent, expected) in [
@@ -499,7 +499,7 @@ fn reset_removes_an_integer_that_was_never_incremented() {
 
 #[test]
 fn fold_does_not_affect_concurrent_writes() {
-    // The last write gives each key two versions, so that a fold has something to do.
+    // Replica 2 writes concurrently, so each key has two versions to fold.
     for history in [
         "0 set 9 50,0 incr 0,0 getdel,2 del,2 wait 1,0 set 9 50,0 incr 0,0 getdel",
         "0 set 9,0 incr 0,0 getset0,0 incr 0,2 incr 0",
@@ -524,13 +524,13 @@ fn fold_does_not_affect_concurrent_writes() {
 }
 
 #[test]
-fn concurrent_folds_keep_a_contested_member() {
+fn concurrent_folds_keep_contested_member() {
     let merged = play("0 zadd 1 100,1 zadd 1 50,2 zaddgt 1 70,0 merge 1,2 merge 0,0 fold,2 fold").merged();
     assert_eq!(render_visible(&merged, 0), "z1=70");
 }
 
 #[test]
-fn patch_beside_a_fold_has_residue_of_a_removal() {
+fn patch_concurrent_with_fold_keeps_removed_name() {
     let fields: String = (1..300).map(|field| format!("0 hset {field} a,")).collect();
     let absorbing = Replicas {
         absorb_percent: PatchPolicy::DEFAULT.absorb_percent,

@@ -167,7 +167,7 @@ fn lost_value_is_not_returned_as_empty() {
 }
 
 #[test]
-fn value_is_neither_fetched_nor_repaired_after_the_response() {
+fn value_is_neither_fetched_nor_repaired_after_response() {
     let mut get = GetFsm::new(&quorum_sets(1), 0);
     assert_eq!(get.on_reply(A, empty_reply()), GetAction::Respond(Whole(Object::new())));
     reply_without_values(&mut get, B, &full(V));
@@ -176,7 +176,7 @@ fn value_is_neither_fetched_nor_repaired_after_the_response() {
 }
 
 #[test]
-fn value_in_a_late_reply_is_repaired() {
+fn value_in_late_reply_is_repaired() {
     let mut get = GetFsm::new(&quorum_sets(1), 0);
     get.on_reply(A, empty_reply());
     reply_without_values(&mut get, B, &full(V));

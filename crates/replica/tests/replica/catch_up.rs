@@ -215,7 +215,7 @@ fn rows_wait_until_returning_owner_can_reply() {
 }
 
 #[test]
-fn rows_on_interrupted_connection_are_not_repeated_until_they_have_left_the_link() {
+fn rows_in_transit_on_interrupted_connection_are_not_resent() {
     let mut harness = with_missed_writes(LIMITS);
     reconnect(&mut harness);
     harness.sent.clear();

@@ -114,7 +114,7 @@ fn export_returns_rows_if_all_owners_agree() {
 }
 
 #[test]
-fn export_gets_what_disk_check_leaves_of_background_rate() {
+fn export_gets_background_rate_left_by_disk_check() {
     const RATE: u64 = 100_000;
     for (checked_per_second, share) in [(0, RATE), (RATE * 3 / 4, RATE / 2), (10 * RATE, RATE / 8)] {
         let mut harness =

@@ -211,7 +211,7 @@ fn full_node_omits_nothing_from_comparison_before_upgrade() {
 }
 
 #[test]
-fn comparison_omits_rows_that_their_recipient_would_reject() {
+fn comparison_omits_rows_that_recipient_would_reject() {
     let layout = config(3, LIMITS).layout.with_cluster_version(gramme_base::ClusterVersion::SECOND);
     let mut harness = start_with_layout(layout, StoredState::default());
     harness.verify_startup();

@@ -289,7 +289,7 @@ fn writes_wait_for_one_whole_state() {
 }
 
 #[test]
-fn base_without_reply_is_sent_again_only_after_it_has_left_the_link() {
+fn base_in_transit_is_not_resent() {
     let mut harness = owner_with(&Remote::base(&[]));
     harness.held_barriers = Some(Vec::new());
     for (name, is_released, has_base) in [("a", false, true), ("b", false, false), ("c", true, true)] {

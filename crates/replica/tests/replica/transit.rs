@@ -89,7 +89,7 @@ fn set_disk_pressure(harness: &mut Harness, node: gramme_ring::NodeId, disk_pres
 }
 
 #[test]
-fn late_write_keeps_its_value_out_of_pages_until_it_has_left_the_link() {
+fn pages_omit_value_of_late_write_in_transit() {
     let mut harness = upgraded();
     harness.held_barriers = Some(Vec::new());
     write(&mut harness, client_put(&"v".repeat(5_000)));
@@ -102,7 +102,7 @@ fn late_write_keeps_its_value_out_of_pages_until_it_has_left_the_link() {
 }
 
 #[test]
-fn large_row_is_in_only_one_page_on_the_link() {
+fn large_row_is_in_transit_in_only_one_page() {
     let mut harness = upgraded();
     let id = write(&mut harness, client_put(&"v".repeat(50_000))).expect("a write");
     harness.acknowledge(C, id, ReplicaStatus::Overloaded);
@@ -120,7 +120,7 @@ fn large_row_is_in_only_one_page_on_the_link() {
 }
 
 #[test]
-fn reads_repair_a_replica_once_until_it_replies() {
+fn read_repair_is_not_repeated_before_reply() {
     let mut harness = upgraded();
     let id = write(&mut harness, client_put("v")).expect("a write");
     harness.acknowledge(C, id, ReplicaStatus::Overloaded);
@@ -134,7 +134,7 @@ fn reads_repair_a_replica_once_until_it_replies() {
 }
 
 #[test]
-fn full_owner_is_sent_only_the_writes_that_it_accepts() {
+fn full_owner_receives_only_acceptable_writes() {
     let mut harness = upgraded();
     write(&mut harness, ClientPut { key: crdt_key(), ..commands(vec![INCREMENT]) });
     set_disk_pressure(&mut harness, C, DiskPressure::Low);

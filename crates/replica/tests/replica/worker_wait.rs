@@ -92,7 +92,7 @@ fn limit_doubles_only_until_requests_wait() {
 }
 
 #[test]
-fn waiting_requests_slow_down_the_rows_of_peers_but_never_stop_them() {
+fn worker_wait_throttles_peer_rows_without_stopping_them() {
     let mut node = Node::new();
     node.run(12, true, 0);
     node.run(10, true, 100_000);
@@ -117,7 +117,7 @@ fn few_rows_of_peers_take_no_share_from_other_jobs() {
 }
 
 #[test]
-fn node_without_clients_is_not_limited_by_its_workers() {
+fn worker_limit_does_not_apply_without_clients() {
     let mut node = Node::new();
     node.run(10, true, 100_000);
     node.run(3, false, 100_000);
@@ -126,7 +126,7 @@ fn node_without_clients_is_not_limited_by_its_workers() {
 }
 
 #[test]
-fn passing_overload_does_not_raise_the_tolerated_wait() {
+fn brief_overload_does_not_raise_tolerated_wait() {
     let mut node = Node::new();
     node.run(15, true, 70_000);
     node.run(2, true, 0);

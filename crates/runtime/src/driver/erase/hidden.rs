@@ -220,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn loser_is_followed_into_the_versions_of_other_writes() {
+    fn erasure_tracks_loser_copied_by_other_writes() {
         let key = Key::new(REDIS_TYPE, "0", "hash").expect("the name is valid");
         let name = RowKey { namespace: Namespace::Data, hash: 0, key: Bytes::new() };
         let scanned = contest(&Object::new(), "contested", 1);
