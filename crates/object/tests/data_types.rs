@@ -498,6 +498,18 @@ fn reset_removes_integer_without_increments() {
 }
 
 #[test]
+fn later_reset_does_not_displace_hash_that_replaced_counter() {
+    for history in [
+        "0 incr 0,1 merge 0,0 getdel,0 hset 1 a,1 getdel",
+        "0 incr 0,1 merge 0,0 getdel,0 hset 1 a,1 getset0",
+        "0 set 5,1 merge 0,0 incr 0,0 getdel,0 hset 1 a,1 getset0",
+    ] {
+        let replicas = play(history);
+        assert_eq!(render_visible(&replicas.merged(), replicas.now), "f1=a", "{history}");
+    }
+}
+
+#[test]
 fn fold_does_not_affect_concurrent_writes() {
     // Replica 2 writes concurrently, so each key has two versions to fold.
     for history in [

@@ -226,7 +226,13 @@ impl CrdtState {
             }
         };
         let strings = self.key_elements.iter().filter(|element| !element.is_deadline() && !self.is_drained());
-        let mut oldest = strings.map(|element| (element.anchor, Kind::String)).min();
+        // A reset is as old as the value that it has removed, unless a collection has already replaced that value.
+        let age = |element: &Element| {
+            let has_replaced =
+                |version: &EncodedState| version.kind.is_some() && version.has_observed(element.anchor);
+            if self.versions.iter().any(has_replaced) { element.oldest_write() } else { element.anchor }
+        };
+        let mut oldest = strings.map(|element| (age(element), Kind::String)).min();
         for kind in kinds {
             let mut candidate = self.clone();
             keep_entries(&mut candidate, kind);
