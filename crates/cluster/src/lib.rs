@@ -40,6 +40,10 @@ pub use rollback::{PROVISIONAL_DELAY_US, RollbackCheck, RollbackDetector, VERIFY
 ///
 /// This covers the request duration and clock skew.
 pub const MAX_WRITE_DELAY_MS: u64 = 30_000;
+/// The age of its timestamp up to which a script or a block can commit its private copy of a key, in milliseconds.
+///
+/// It leaves time to replicate the commit within [`MAX_WRITE_DELAY_MS`].
+pub const MAX_COPY_AGE_MS: u64 = MAX_WRITE_DELAY_MS / 2;
 
 /// Statistics summed over all shards of a node.
 #[derive(Clone, Copy, Debug, Default)]

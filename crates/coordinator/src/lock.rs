@@ -23,7 +23,7 @@ use gramme_ring::NodeId;
 use gramme_shard::ShardContext;
 use gramme_wire::peer::{LockTicket, Put};
 
-pub(crate) use self::copy::{MAX_COPY_AGE_MS, PrivateCopy, copy_timestamp};
+pub(crate) use self::copy::{PrivateCopy, copy_timestamp};
 pub(crate) use self::gate::Gates;
 pub(crate) use self::set::LockSets;
 use crate::Coordinator;

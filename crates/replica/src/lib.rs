@@ -16,7 +16,7 @@ mod shard;
 mod start;
 mod status;
 
-pub use gramme_cluster::PROVISIONAL_DELAY_US;
+pub use gramme_cluster::{MAX_COPY_AGE_MS, PROVISIONAL_DELAY_US};
 pub use gramme_shard::Build;
 pub use replica::{HANDOVER_TIMEOUT_US, LiveData, Replica, ShardGuard};
 pub use routes::{ClientRoute, ClientRoutes};

@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use gramme_cluster::MAX_WRITE_DELAY_MS;
+use gramme_cluster::MAX_COPY_AGE_MS;
 use gramme_object::{CrdtWrite, Key, Object, Timestamp};
 use gramme_quorum::PutError;
 use gramme_shard::ShardContext;
@@ -14,10 +14,6 @@ use gramme_wire::peer::{LockTicket, Put, PutOrder};
 
 use super::LOCK_LOST;
 use crate::Coordinator;
-
-/// The age of its timestamp up to which a copy can be used, in milliseconds. It leaves time to replicate the commit within
-/// [`MAX_WRITE_DELAY_MS`].
-pub(crate) const MAX_COPY_AGE_MS: u64 = MAX_WRITE_DELAY_MS / 2;
 
 /// The uncommitted state of a locked key.
 #[derive(Clone, Debug)]

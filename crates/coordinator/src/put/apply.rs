@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use gramme_api::{CoordinatorScope, HashedKey};
 use gramme_base::{ClusterVersion, debug_panic, planted};
-use gramme_cluster::{ClusterState, MAX_WRITE_DELAY_MS};
+use gramme_cluster::{ClusterState, MAX_COPY_AGE_MS, MAX_WRITE_DELAY_MS};
 use gramme_gossip::MemberState;
 use gramme_object::{
     CommandContext, CommandOutcome, CrdtOutcome, CrdtWrite, Freshness, Key, Mutation, MutationError,
@@ -18,7 +18,7 @@ use gramme_vclock::{Actor, Dot};
 use gramme_wire::peer::{LockedStep, PutOrder, PutOutput};
 
 use super::{CompleteReads, Draft, Execution, PutParams, ScriptOutcome, execute};
-use crate::lock::{LOCK_LOST, MAX_COPY_AGE_MS, PrivateCopy, copy_timestamp};
+use crate::lock::{LOCK_LOST, PrivateCopy, copy_timestamp};
 use crate::memory::InFlightMemory;
 use crate::route::is_preferred_owner;
 

@@ -4,7 +4,8 @@
 //! the delete, or because the value is hidden in one of the key's versions. An erasure therefore has three stages:
 //!
 //! 1. It waits until all members have delivered the writes from before its start. That also deletes this node's hints.
-//! 2. It reads all rows, and replaces the versions that hide a value (`hidden.rs`).
+//! 2. It reads all rows, and replaces the versions that hide a value (`hidden.rs`). It does so again after the writes that were
+//!    running meanwhile have arrived, because those can have copied such a value.
 //! 3. It has the store erase the replaced rows.
 //!
 //! All changes are ordinary writes, checkpoints and copies of tables. An erasure has no state on disk, so a restart ends it.
@@ -21,6 +22,7 @@ use futures_util::future::join_all;
 use gramme_api::{ClientRequest, ClusterStatus, NodeStatus, Response};
 use gramme_config::config::AUDIT_TARGET;
 use gramme_gossip::MemberState;
+use gramme_replica::MAX_COPY_AGE_MS;
 use gramme_ring::{KeyHash, NodeId, PartitionId};
 use gramme_storage::raw::{Namespace, Range, Store};
 use gramme_wire::ClientMessage;
@@ -151,7 +153,7 @@ impl Erasure {
             .and_then(|()| self.run_until_stopped(self.catch_up()));
         let results = match prepared {
             // The files are worth erasing even if some keys remain.
-            Ok(()) => vec![self.run_until_stopped(self.rewrite_keys(store)), self.rewrite_files(store)],
+            Ok(()) => vec![self.run_until_stopped(self.rewrite_keys_twice(store)), self.rewrite_files(store)],
             Err(error) => vec![Err(error)],
         };
         let mut problems: Vec<String> =
@@ -200,8 +202,9 @@ impl Erasure {
         }
     }
 
-    /// Waits until every member has delivered the writes that it had at the start.
+    /// Waits until every member has delivered the writes that it has now.
     async fn catch_up(&self) -> anyhow::Result<()> {
+        self.report(state(ErasureStage::CatchingUp, 0));
         let start = self.status().await?;
         let has_delivered = |node: &NodeStatus| {
             node.has_reported
@@ -226,6 +229,17 @@ impl Erasure {
             };
         }
         bail!("{obstacle}; wait until `gramme status` no longer reports that")
+    }
+
+    /// Replaces all versions that hide a value, and then those of the writes that began before their coordinator had the result.
+    async fn rewrite_keys_twice(&self, store: &Store) -> anyhow::Result<()> {
+        self.rewrite_keys(store).await?;
+        // Other members may have rewritten some keys first. No write that begins after this can copy their hidden values.
+        self.catch_up().await?;
+        // A member does not report a script or a block before it commits.
+        sleep(Duration::from_millis(MAX_COPY_AGE_MS)).await;
+        self.catch_up().await?;
+        self.rewrite_keys(store).await
     }
 
     /// Replaces all versions that hide a value, and waits until the rows of dropped indexes are deleted.
