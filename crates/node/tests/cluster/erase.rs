@@ -1,6 +1,7 @@
 //! Tests `gramme erase-deleted` by searching the nodes' files for random values.
 
 use std::fs;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use anyhow::ensure;
 use gramme_admin::erase::{ErasureResponse, ErasureStage};
@@ -13,6 +14,9 @@ use rustix::process::Signal;
 
 const NODES: usize = 3;
 const LOSER_PATH: &str = "/types/lww/buckets/contests/keys/contested";
+
+/// A script that runs for a large part of a second, and then changes a field.
+const SLOW_SCRIPT: &str = "for _ = 1, 5e6 do end return redis.call('HINCRBY', KEYS[1], 'runs', 1)";
 
 /// Returns a value that compression leaves as it is.
 fn marker() -> String {
@@ -43,6 +47,8 @@ fn found_in_files<'a>(
 
 /// Writes two concurrent versions of a last-write-wins key, a string and a hash field. One owner has each version at first.
 fn write_concurrently(cluster: &mut TestCluster, values: [[&String; 3]; 2]) -> anyhow::Result<()> {
+    cluster.run(&["props", "--type", "lww", "contests", "r=1", "w=1"])?;
+    cluster.run(&["props", "--type", "redis", "1", "r=1", "w=1"])?;
     cluster.stop(2, Signal::TERM)?;
     for (at, other) in [(0, 1), (1, 0)] {
         cluster.stop(other, Signal::TERM)?;
@@ -67,11 +73,7 @@ fn erasure_leaves_no_deleted_value_in_any_file() -> anyhow::Result<()> {
     let secrets: [String; 8] = std::array::from_fn(|_| marker());
     let [deleted, overwritten, field, loser, lost_string, lost_field, expired, expired_string] = &secrets;
     let kept = [marker()];
-    let json = [("content-type", "application/json")];
     let http = cluster.http(0);
-    for bucket in ["/types/lww/buckets/contests", "/types/redis/buckets/1"] {
-        http.put(&format!("{bucket}/props"), &json, br#"{"props": {"r": 1, "w": 1}}"#)?.assert_status(204)?;
-    }
     http.put(&path("deleted"), &[], deleted.as_bytes())?.assert_status(204)?;
     let first = http.put(&path("overwritten"), &[], overwritten.as_bytes())?.assert_status(204)?;
     let others: Vec<String> = (0..300).map(|number| format!("field-{number} value-{number}")).collect();
@@ -117,5 +119,45 @@ fn erasure_leaves_no_deleted_value_in_any_file() -> anyhow::Result<()> {
     // The erasure does not start if the node is already declared down.
     let message = String::from_utf8([refused.stdout, refused.stderr].concat())?;
     ensure!(matches!(refused.status.code(), Some(4 | 5)) && message.contains("is down"), "{message}");
+    Ok(())
+}
+
+/// A script works on a private copy of the hash. One that starts before the fold copies the loser, and commits afterward.
+#[test]
+fn erasure_removes_loser_copied_by_running_script_on_idle_machine() -> anyhow::Result<()> {
+    supervise!();
+    let mut cluster = TestCluster::start(NODES)?;
+    cluster.run(&["props", "--type", "redis", "1", "coordinator=any"])?;
+    let (loser, kept) = ([marker()], marker());
+    write_concurrently(&mut cluster, [[&loser[0]; 3], [&kept; 3]])?;
+    for at in 0..NODES {
+        wait_for("the node has the loser in its files", || {
+            found_in_files(&cluster, at, &loser).is_ok_and(|found| !found.is_empty())
+        })?;
+    }
+    let mut redis = RawClient::connect(cluster.redis(2))?;
+    redis.expect("SELECT 1", "+OK|")?;
+    let script = ["EVAL", SLOW_SCRIPT, "1", "hash"].map(Vec::from);
+    let is_erased = AtomicBool::new(false);
+    let (erased, runs) = std::thread::scope(|scope| {
+        let erasure = scope.spawn(|| {
+            let erased = cluster.run(&["erase-deleted"]);
+            is_erased.store(true, Ordering::Relaxed);
+            erased
+        });
+        let mut runs = 0;
+        while !is_erased.load(Ordering::Relaxed) {
+            runs += u64::from(redis.call(&script).is_ok_and(|reply| !reply.is_error()));
+        }
+        (erasure.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)), runs)
+    });
+    erased?;
+    ensure!(runs > 0, "no script has succeeded during the erasure");
+    for at in 0..NODES {
+        ensure!(found_in_files(&cluster, at, &loser)?.is_empty(), "node {at} still has the loser");
+    }
+    redis.expect("HGET hash field", &format!("$32|{kept}"))?;
+    let stored = redis.call(&["HINCRBY", "hash", "runs", "0"].map(Vec::from))?.integer();
+    ensure!(stored.is_some_and(|stored| stored >= runs as i64), "{stored:?} of {runs} increments remain");
     Ok(())
 }
