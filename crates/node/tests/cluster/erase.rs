@@ -15,8 +15,9 @@ use rustix::process::Signal;
 const NODES: usize = 3;
 const LOSER_PATH: &str = "/types/lww/buckets/contests/keys/contested";
 
-/// A script that runs for a large part of a second, and then changes a field.
-const SLOW_SCRIPT: &str = "for _ = 1, 5e6 do end return redis.call('HINCRBY', KEYS[1], 'runs', 1)";
+/// A script that counts to its argument, and then changes a field.
+const SLOW_SCRIPT: &str =
+    "for _ = 1, tonumber(ARGV[1]) do end return redis.call('HINCRBY', KEYS[1], 'runs', 1)";
 
 /// Returns a value that compression leaves as it is.
 fn marker() -> String {
@@ -122,6 +123,24 @@ fn erasure_leaves_no_deleted_value_in_any_file() -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Runs scripts that take as long as the time limit allows on this machine, until `should_stop` is set. Returns how many have
+/// succeeded.
+fn run_slow_scripts(redis: &mut RawClient, should_stop: &AtomicBool) -> anyhow::Result<i64> {
+    let script = SLOW_SCRIPT.replace(' ', "_SP_");
+    let mut steps = 5_000_000;
+    let mut runs = 0;
+    while !should_stop.load(Ordering::Relaxed) {
+        let reply = redis.query(&format!("EVAL {script} 1 hash {steps}"))?;
+        if reply.starts_with("-REJECTED ") {
+            steps /= 2;
+        } else {
+            ensure!(reply.starts_with(':'), "a script has failed: {reply}");
+            runs += 1;
+        }
+    }
+    Ok(runs)
+}
+
 /// A script works on a private copy of the hash. One that starts before the fold copies the loser, and commits afterward.
 #[test]
 fn erasure_removes_loser_copied_by_running_script_on_idle_machine() -> anyhow::Result<()> {
@@ -137,7 +156,6 @@ fn erasure_removes_loser_copied_by_running_script_on_idle_machine() -> anyhow::R
     }
     let mut redis = RawClient::connect(cluster.redis(2))?;
     redis.expect("SELECT 1", "+OK|")?;
-    let script = ["EVAL", SLOW_SCRIPT, "1", "hash"].map(Vec::from);
     let is_erased = AtomicBool::new(false);
     let (erased, runs) = std::thread::scope(|scope| {
         let erasure = scope.spawn(|| {
@@ -145,19 +163,17 @@ fn erasure_removes_loser_copied_by_running_script_on_idle_machine() -> anyhow::R
             is_erased.store(true, Ordering::Relaxed);
             erased
         });
-        let mut runs = 0;
-        while !is_erased.load(Ordering::Relaxed) {
-            runs += u64::from(redis.call(&script).is_ok_and(|reply| !reply.is_error()));
-        }
+        let runs = run_slow_scripts(&mut redis, &is_erased);
         (erasure.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)), runs)
     });
     erased?;
+    let runs = runs?;
     ensure!(runs > 0, "no script has succeeded during the erasure");
     for at in 0..NODES {
         ensure!(found_in_files(&cluster, at, &loser)?.is_empty(), "node {at} still has the loser");
     }
     redis.expect("HGET hash field", &format!("$32|{kept}"))?;
     let stored = redis.call(&["HINCRBY", "hash", "runs", "0"].map(Vec::from))?.integer();
-    ensure!(stored.is_some_and(|stored| stored >= runs as i64), "{stored:?} of {runs} increments remain");
+    ensure!(stored.is_some_and(|stored| stored >= runs), "{stored:?} of {runs} increments remain");
     Ok(())
 }
