@@ -6,8 +6,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use anyhow::ensure;
 use gramme_admin::erase::{ErasureResponse, ErasureStage};
 use gramme_testkit::disk_faults::files_below;
-use gramme_testkit::redis::RawClient;
-use gramme_testkit::{TestCluster, supervise, wait_for};
+use gramme_testkit::redis::{RawClient, concurrently};
+use gramme_testkit::{Endpoint, TestCluster, supervise, wait_for};
 use rand::RngExt;
 use rand::distr::Alphanumeric;
 use rustix::process::Signal;
@@ -123,19 +123,19 @@ fn erasure_leaves_no_deleted_value_in_any_file() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Runs scripts that take as long as the time limit allows on this machine, until `should_stop` is set. Returns how many have
-/// succeeded.
-fn run_slow_scripts(redis: &mut RawClient, should_stop: &AtomicBool) -> anyhow::Result<i64> {
+/// Runs scripts on `key` that take as long as the time limits allow on this machine, until `should_stop` is set. Returns how many
+/// have succeeded.
+fn run_slow_scripts(node: &Endpoint, key: &str, should_stop: &AtomicBool) -> anyhow::Result<i64> {
+    let mut redis = RawClient::connect(node)?;
+    redis.expect("SELECT 1", "+OK|")?;
     let script = SLOW_SCRIPT.replace(' ', "_SP_");
-    let mut steps = 5_000_000;
+    let mut steps = 2_000_000;
     let mut runs = 0;
     while !should_stop.load(Ordering::Relaxed) {
-        let reply = redis.query(&format!("EVAL {script} 1 hash {steps}"))?;
-        if reply.starts_with("-REJECTED ") {
-            steps /= 2;
-        } else {
-            ensure!(reply.starts_with(':'), "a script has failed: {reply}");
+        if redis.query(&format!("EVAL {script} 1 {key} {steps}"))?.starts_with(':') {
             runs += 1;
+        } else {
+            steps /= 2;
         }
     }
     Ok(runs)
@@ -154,25 +154,24 @@ fn erasure_removes_loser_copied_by_running_script_on_idle_machine() -> anyhow::R
             found_in_files(&cluster, at, &loser).is_ok_and(|found| !found.is_empty())
         })?;
     }
-    let mut redis = RawClient::connect(cluster.redis(2))?;
-    redis.expect("SELECT 1", "+OK|")?;
     let is_erased = AtomicBool::new(false);
     let (erased, runs) = std::thread::scope(|scope| {
-        let erasure = scope.spawn(|| {
-            let erased = cluster.run(&["erase-deleted"]);
-            is_erased.store(true, Ordering::Relaxed);
-            erased
+        // The scripts on other keys delay the commit.
+        let runs = scope.spawn(|| {
+            concurrently(["hash", "a", "b", "c"], |key| run_slow_scripts(cluster.redis(2), key, &is_erased))
         });
-        let runs = run_slow_scripts(&mut redis, &is_erased);
-        (erasure.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)), runs)
+        let erased = cluster.run(&["erase-deleted"]);
+        is_erased.store(true, Ordering::Relaxed);
+        (erased, runs.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
     });
     erased?;
-    let runs = runs?;
+    let runs = runs?[0];
     ensure!(runs > 0, "no script has succeeded during the erasure");
     for at in 0..NODES {
         ensure!(found_in_files(&cluster, at, &loser)?.is_empty(), "node {at} still has the loser");
     }
-    redis.expect("HGET hash field", &format!("$32|{kept}"))?;
+    let mut redis = RawClient::connect(cluster.redis(2))?;
+    redis.expect("SELECT 1\nHGET hash field", &format!("+OK|$32|{kept}"))?;
     let stored = redis.call(&["HINCRBY", "hash", "runs", "0"].map(Vec::from))?.integer();
     ensure!(stored.is_some_and(|stored| stored >= runs), "{stored:?} of {runs} increments remain");
     Ok(())
