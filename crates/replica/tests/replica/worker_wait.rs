@@ -77,7 +77,7 @@ fn limit_starts_low_beside_clients_and_grows_while_workers_are_prompt() {
     let first = node.run(1, true, 0);
     node.run(12, true, 0);
     let later = node.run(1, true, 0);
-    assert!(first < 600 && later > 4_000, "{first} and {later} rows per second");
+    assert!(first < 300 && later > 4_000, "{first} and {later} rows per second");
 }
 
 #[test]
