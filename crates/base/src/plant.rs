@@ -171,6 +171,8 @@ bugs! {
     IgnoreWakeDuringRead,
     /// list the keys of a partition from one owner only
     ListFromOneOwner,
+    /// confirm the draft of a listing although the Merkle roots differ
+    ConfirmAnyDraft,
     /// data types: keep an element that the other replica has removed
     CrdtKeepRemoved,
     /// data types: let a delete remove only the writes that it has observed

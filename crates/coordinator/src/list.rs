@@ -7,14 +7,18 @@
 //! limit (`shard/src/list.rs`). The page ends where the shortest reply ends, and is complete once every
 //! partition in it has replies from R quorum-eligible owners.
 //!
-//! A key on which these owners agree is decided from their replies. Any other key is read with a get, which
+//! The replicas almost always agree, so the page of a single bucket begins with a *draft*: one owner lists its rows, with the
+//! Merkle root of each partition. The page then ends where the draft does, and a member that has the same root reports only that.
+//! The draft never counts toward a quorum by itself. If it fails or is late, all members list their rows.
+//!
+//! A key on which the owners agree is decided from their replies. Any other key is read with a get, which
 //! merges the versions, checks whether they were superseded, and performs read repair. The union of the
 //! replicas' keys would be wrong, because it includes keys that a stale replica has not yet seen deleted.
 //!
 //! Fallbacks never count, because they cannot tell which keys they lack. R is at least a majority.
 
 use gramme_api::{BucketProperties, ClientListKeys, Cursor, HashedKey, KeysPage, Response, ScanBound};
-use gramme_base::{debug_panic, planted};
+use gramme_base::{ClusterVersion, debug_panic, planted};
 use gramme_cluster::{ClusterState, QuorumSpec};
 use gramme_object::Key;
 use gramme_quorum::{GetError, GetOptions, Quorum, QuorumNotMet, ReplicaError, ReplicaSet};
@@ -22,7 +26,7 @@ use gramme_ring::{KeyHash, NodeId, PartitionId};
 use gramme_shard::{ShardContext, request_header, to_replica_error};
 use gramme_step::{ClientRequestId, Instant, RequestId, StepContext, Timer};
 use gramme_wire::PeerMessage;
-use gramme_wire::peer::{ListKeys, ListKeysReply, ListedRow, ReplicaStatus};
+use gramme_wire::peer::{ListKeys, ListKeysReply, ListStep, ListedRow, ReplicaStatus};
 
 use crate::Coordinator;
 use crate::get::GetRequester;
@@ -34,6 +38,8 @@ use crate::table::Request;
 const MAX_DIVERGENT_KEYS: usize = 256;
 /// The maximum number of concurrent gets for one page of a listing.
 const MAX_CONCURRENT_GETS: usize = 16;
+/// The time after which a page does without its draft, in microseconds.
+const DRAFT_TIMEOUT_US: u64 = 100_000;
 
 /// An in-flight request for one page of a key listing.
 #[derive(Debug)]
@@ -50,7 +56,11 @@ pub(crate) struct PendingList {
 
 #[derive(Debug)]
 enum Stage {
+    /// The entry's deadline is that of the draft.
+    Drafting { source: NodeId, page_deadline: Instant },
     Collecting {
+        /// The rows of the draft.
+        drafted: Vec<ListedRow>,
         round: Round<ListKeysReply>,
         /// The first partition of the page that is not known to have a quorum.
         unchecked: PartitionId,
@@ -68,12 +78,16 @@ impl Request for PendingList {
 
 impl PendingList {
     pub(crate) fn is_waiting_for(&self, node: NodeId) -> bool {
-        matches!(&self.stage, Stage::Collecting { round, .. } if round.waiting().contains(&node))
+        match &self.stage {
+            Stage::Drafting { source, .. } => *source == node,
+            Stage::Collecting { round, .. } => round.waiting().contains(&node),
+            Stage::Reading { .. } => false,
+        }
     }
 
     /// Returns `true` if every partition of the page has a quorum, or an error if one can no longer reach it.
     fn has_quorums(&mut self, cluster: &ClusterState) -> Result<bool, QuorumNotMet> {
-        let Stage::Collecting { round, unchecked } = &mut self.stage else { return Ok(true) };
+        let Stage::Collecting { round, unchecked, .. } = &mut self.stage else { return Ok(true) };
         let last = cluster.map.layout().partition_of(KeyHash(self.through.hash));
         while unchecked.prefix <= last.prefix {
             let owners = owner_set(cluster, *unchecked, self.r);
@@ -87,24 +101,23 @@ impl PendingList {
 
     /// Ends the round: compares the rows of each partition's quorum, and sorts their keys into `keys` and `divergent`.
     fn compare(&mut self, cluster: &ClusterState) {
-        let Stage::Collecting { round, .. } = &self.stage else { return debug_panic!("the round has ended") };
+        let Stage::Collecting { drafted, round, .. } = &self.stage else {
+            return debug_panic!("the round has ended");
+        };
         let mut divergent = Vec::new();
-        let mut rows: Vec<(HashedKey, NodeId, &ListedRow)> = Vec::new();
-        for (node, reply) in round.replies() {
-            rows.extend(reply.rows.iter().map(|row| (cluster.map.hash_key(row.key.clone()), *node, row)));
+        let lists = round.replies().iter().map(|(node, reply)| (Source::Owner(*node), &reply.rows));
+        let mut rows: Vec<(HashedKey, Source, &ListedRow)> = Vec::new();
+        for (source, listed) in lists.chain([(Source::Draft, drafted)]) {
+            rows.extend(listed.iter().map(|row| (cluster.map.hash_key(row.key.clone()), source, row)));
         }
         rows.retain(|(hashed_key, ..)| self.through.covers(hashed_key));
         rows.sort_by(|one, other| one.0.cmp(&other.0));
         'page: for rows in rows.chunk_by(|one, other| one.0.partition == other.0.partition) {
-            let partition = rows[0].0.partition;
-            let ReplicaSet { owners, required } = owner_set(cluster, partition, self.r);
-            let counts = |owner: &NodeId| {
-                round.replies().get(owner).is_some_and(|reply| failure_in(reply, partition).is_none())
-            };
-            let quorum: Vec<NodeId> = owners.into_iter().filter(counts).take(required.into()).collect();
+            let quorum =
+                quorum_sources(round, owner_set(cluster, rows[0].0.partition, self.r), rows[0].0.partition);
             for rows in rows.chunk_by(|one, other| one.0 == other.0) {
                 let counted =
-                    || rows.iter().filter(|(_, node, _)| quorum.contains(node)).map(|(.., row)| *row);
+                    || rows.iter().filter(|(_, source, _)| quorum.contains(source)).map(|(.., row)| *row);
                 let Some(first) = counted().next() else { continue };
                 let is_same = first.digest.is_some() && counted().all(|row| row == first);
                 // An owner that lacks a value may have missed it, or may have collected its tombstone.
@@ -121,6 +134,74 @@ impl PendingList {
         }
         self.stage = Stage::Reading { divergent, gets_in_flight: 0 };
     }
+}
+
+/// The list that has a replica's rows of a partition.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Source {
+    Draft,
+    Owner(NodeId),
+}
+
+/// Returns the distinct lists that have the rows of a quorum of `partition`. Prefers the owners that confirm the draft.
+fn quorum_sources(round: &Round<ListKeysReply>, set: ReplicaSet, partition: PartitionId) -> Vec<Source> {
+    let source_of = |owner: NodeId| {
+        let reply = round.replies().get(&owner).filter(|reply| failure_in(reply, partition).is_none())?;
+        let is_confirmed =
+            reply.roots.binary_search_by_key(&partition.prefix, |(other, _)| other.prefix).is_ok();
+        Some(if is_confirmed { Source::Draft } else { Source::Owner(owner) })
+    };
+    let mut sources: Vec<Source> = set.owners.into_iter().filter_map(source_of).collect();
+    sources.sort_by_key(|source| *source != Source::Draft);
+    sources.truncate(set.required.into());
+    sources.dedup();
+    sources
+}
+
+/// Returns the owner of `partition` that should write a draft, if one is likely to do so quickly.
+fn draft_source(local: &ShardContext<'_>, partition: PartitionId, r: Quorum) -> Option<NodeId> {
+    let ShardContext { cx, cluster, store } = local;
+    let is_suitable = |owner: &NodeId| {
+        let link = cluster.link(*owner);
+        match link.is_local() {
+            true => store.check_eligible(partition).is_ok() && !link.is_slow(),
+            false => {
+                link.is_responsive()
+                    && !link.is_distant()
+                    && cluster.peers.is_eligible_for(*owner, partition, cx.now.monotonic)
+            }
+        }
+    };
+    owner_set(cluster, partition, r)
+        .owners
+        .into_iter()
+        .filter(is_suitable)
+        .min_by_key(|owner| *owner != cx.local_id())
+}
+
+/// Returns `true` if the members can list the keys from their directories.
+fn lists_names(cluster: &ClusterState, request: &ClientListKeys) -> bool {
+    request.bucket.is_some() && cluster.map.layout().cluster_version() >= ClusterVersion::SECOND
+}
+
+/// Returns the request for the rows from the start of a page to the hash `last`.
+fn rows_request(cluster: &ClusterState, request: &ClientListKeys, last: u64, step: ListStep) -> ListKeys {
+    let Cursor { hash, after } = request.after.clone().unwrap_or(Cursor::at(KeyHash(0)));
+    ListKeys {
+        header: request_header(cluster, cluster.map.layout().partition_of(hash)),
+        layout: cluster.map.layout().id(),
+        bucket_type: request.bucket_type.clone(),
+        bucket: request.bucket.clone(),
+        first: hash.0,
+        last,
+        after,
+        limit: request.limit,
+        step,
+    }
+}
+
+fn size_of_rows(rows: &[ListedRow]) -> usize {
+    rows.iter().map(|row| size_of::<ListedRow>() + row.key.as_bytes().len()).sum()
 }
 
 fn owner_set(cluster: &ClusterState, partition: PartitionId, r: Quorum) -> ReplicaSet {
@@ -166,11 +247,11 @@ impl Coordinator {
             return local.cx.reply(request_id, Response::ListKeys(Err(GetError::Overloaded)));
         }
         let deadline = local.cx.deadline_after(request.timeout_ms);
-        self.request_rows(local, request_id, request, deadline);
+        self.start_page(local, request_id, request, deadline);
     }
 
-    /// Requests the rows for a page of a listing from all members, under a new request ID.
-    fn request_rows(
+    /// Requests the draft of a page if it can have one, and otherwise the rows of all members.
+    fn start_page(
         &mut self,
         local: &mut ShardContext<'_>,
         request_id: ClientRequestId,
@@ -183,30 +264,39 @@ impl Coordinator {
         };
         let is_minority = matches!(r, Quorum::Count(count) if count <= cluster.map.replication_factor() / 2);
         let r = if is_minority { Quorum::Majority } else { r };
-        let Cursor { hash, after } = request.after.clone().unwrap_or(Cursor::at(KeyHash(0)));
         // The page ends with this shard, because its gets must run on the shard of their keys.
-        let partition = cluster.map.layout().partition_of(hash);
         let last = cx.shard_range.range().1;
-        let message = ListKeys {
-            header: request_header(cluster, partition),
-            layout: cluster.map.layout().id(),
-            bucket_type: request.bucket_type.clone(),
-            bucket: request.bucket.clone(),
-            first: hash.0,
-            last,
-            after,
-            limit: request.limit,
+        let message = rows_request(cluster, &request, last, ListStep::Draft);
+        let source = lists_names(cluster, &request)
+            .then(|| draft_source(local, message.header.partition, r))
+            .flatten();
+        let cx = &mut *local.cx;
+        let stage = Stage::Drafting { source: source.unwrap_or(cx.local_id()), page_deadline: deadline };
+        let list =
+            PendingList { request_id, request, r, through: ScanBound::end_of(last), keys: Vec::new(), stage };
+        let draft_deadline = cx.now.monotonic + DRAFT_TIMEOUT_US.min(deadline.since(cx.now.monotonic) / 4);
+        let id = self.lists.insert(cx, draft_deadline, self.memory.acquire(0), list).id();
+        match source {
+            Some(source) => cx.send(source, id, DRAFT_TIMEOUT_US, PeerMessage::ListKeys(message)),
+            None => self.request_rows(local, id, None),
+        }
+    }
+
+    /// Requests the rows for a page from all members, under a new request ID.
+    fn request_rows(&mut self, local: &mut ShardContext<'_>, id: RequestId, draft: Option<ListKeysReply>) {
+        let ShardContext { cx, cluster, .. } = local;
+        let Some(list) = self.lists.renumber(cx, id) else { return debug_panic!("the listing has ended") };
+        let Stage::Drafting { page_deadline, .. } = list.stage else {
+            return debug_panic!("the draft has ended");
         };
+        list.set_deadline(cx, page_deadline);
+        let (drafted, roots) = draft.map(|draft| (draft.rows, draft.roots)).unwrap_or_default();
+        let step =
+            if lists_names(cluster, &list.request) { ListStep::Confirm(roots) } else { ListStep::Objects };
+        let message = rows_request(cluster, &list.request, list.through.hash, step);
         let members: Vec<NodeId> = cluster.map.members().iter().map(|member| member.id).collect();
-        let list = PendingList {
-            request_id,
-            request,
-            r,
-            through: ScanBound::end_of(last),
-            keys: Vec::new(),
-            stage: Stage::Collecting { round: Round::new(&members), unchecked: partition },
-        };
-        let list = self.lists.insert(cx, deadline, self.memory.acquire(0), list);
+        list.stage =
+            Stage::Collecting { drafted, round: Round::new(&members), unchecked: message.header.partition };
         for member in members {
             cx.send(member, list.id(), list.remaining_us(cx), PeerMessage::ListKeys(message.clone()));
         }
@@ -214,10 +304,13 @@ impl Coordinator {
 
     /// Restarts the listings that are waiting for replies, because the replies so far may no longer count.
     pub(crate) fn restart_lists(&mut self, local: &mut ShardContext<'_>) {
-        for id in self.lists.ids_where(|list| matches!(list.stage, Stage::Collecting { .. })) {
+        for id in self.lists.ids_where(|list| !matches!(list.stage, Stage::Reading { .. })) {
             let Some(list) = self.lists.remove(local.cx, id) else { continue };
-            let deadline = list.deadline();
-            self.request_rows(local, list.request_id, list.state.request, deadline);
+            let deadline = match list.stage {
+                Stage::Drafting { page_deadline, .. } => page_deadline,
+                Stage::Collecting { .. } | Stage::Reading { .. } => list.deadline(),
+            };
+            self.start_page(local, list.request_id, list.state.request, deadline);
         }
     }
 
@@ -239,8 +332,7 @@ impl Coordinator {
         if let Some(failure) = to_replica_error(reply.header.status) {
             return self.on_list_outcome(local, id, from, Err(failure));
         }
-        let bytes = reply.rows.iter().map(|row| size_of::<ListedRow>() + row.key.as_bytes().len()).sum();
-        if !list.memory.try_grow(bytes, local.cx.limits.in_flight_bytes) {
+        if !list.memory.try_grow(size_of_rows(&reply.rows), local.cx.limits.in_flight_bytes) {
             return self.on_list_outcome(local, id, from, Err(ReplicaError::Overloaded));
         }
         list.through =
@@ -257,7 +349,13 @@ impl Coordinator {
         outcome: Result<ListKeysReply, ReplicaError>,
     ) {
         let Some(list) = self.lists.get_mut(id) else { return debug_panic!("the listing has ended") };
-        let Stage::Collecting { round, .. } = &mut list.stage else { return };
+        let round = match &mut list.stage {
+            Stage::Drafting { source, .. } if *source == node => {
+                return self.request_rows(local, id, outcome.ok());
+            }
+            Stage::Collecting { round, .. } => round,
+            Stage::Drafting { .. } | Stage::Reading { .. } => return,
+        };
         if !round.record(node, outcome) {
             return;
         }
@@ -311,14 +409,18 @@ impl Coordinator {
         }
     }
 
-    /// Fails a key listing whose deadline has expired.
-    pub fn on_list_deadline(&mut self, cx: &mut StepContext, cluster: &ClusterState, id: RequestId) {
+    /// Continues a page without its late draft, or fails a page whose deadline has expired.
+    pub fn on_list_deadline(&mut self, local: &mut ShardContext<'_>, id: RequestId) {
         let Some(list) = self.lists.get_mut(id) else { return };
-        // A listing that is not waiting for rows fails with its gets, whose deadlines are no later.
-        let Stage::Collecting { round, .. } = &mut list.stage else { return };
+        let round = match &mut list.stage {
+            Stage::Drafting { .. } => return self.request_rows(local, id, None),
+            Stage::Collecting { round, .. } => round,
+            // The page fails with its gets, whose deadlines are no later.
+            Stage::Reading { .. } => return,
+        };
         round.time_out();
-        let not_met = list.has_quorums(cluster).err().unwrap_or_default();
-        self.complete_list(cx, id, Some(GetError::Unavailable(not_met)));
+        let not_met = list.has_quorums(local.cluster).err().unwrap_or_default();
+        self.complete_list(local.cx, id, Some(GetError::Unavailable(not_met)));
     }
 
     fn complete_list(&mut self, cx: &mut StepContext, id: RequestId, error: Option<GetError>) {

@@ -16,6 +16,7 @@ pub mod fuzz;
 pub mod headers;
 mod hyperloglog;
 mod key;
+mod lifetime;
 pub mod limits;
 mod message;
 mod mutation;
@@ -47,6 +48,7 @@ pub use float::Float;
 pub use flow::Flow;
 pub use hyperloglog::HyperLogLog;
 pub use key::{DEFAULT_TYPE, GROUPED_TYPE, Key, KeyError, REDIS_TYPE, STRICT_TYPE};
+pub use lifetime::Lifetime;
 pub use message::{MessageObject, ReplyObject, UnpreparedObject};
 pub use mutation::{
     BucketPolicy, ConflictResolution, Mutation, MutationError, MutationResult, NewVersion, TimeBounds,

@@ -91,6 +91,7 @@ impl Replicas {
 }
 
 fn render_visible(object: &Object, now: u64) -> String {
+    assert_lifetime(object, now);
     let visible = object
         .clone()
         .visible(ConflictResolution::CrdtMerge, TimeBounds::exact(now))
@@ -1146,4 +1147,13 @@ fn expired_string_is_retained_for_one_hour() {
     let key = Key::new(REDIS_TYPE, "0", "k").expect("valid parts");
     assert_eq!(play("0 set 5 9").merged().purgeable_at(&key), Some(109 + 3_600_000));
     assert_eq!(play("0 set 5 9,0 persist").merged().purgeable_at(&key), None);
+}
+
+/// Asserts that the object's lifetime, if it is known, says what a reader finds at `now`.
+fn assert_lifetime(object: &Object, now: u64) {
+    let key = Key::new(REDIS_TYPE, "0", "k").expect("valid parts");
+    let visible =
+        object.clone().visible(ConflictResolution::CrdtMerge, TimeBounds::exact(now)).expect("an exact time");
+    let expected = object.lifetime(&key).has_value_at(now);
+    assert!(expected.is_none_or(|expected| expected == visible.has_value()), "{object:?} at {now}");
 }

@@ -218,6 +218,7 @@ impl Cluster {
                 Effect::Fatal(why) => panic!("{why}"),
                 Effect::Corruption(_)
                 | Effect::IndexDamaged(_)
+                | Effect::DirectoryDamaged
                 | Effect::Removed { .. }
                 | Effect::TooOld(_)
                 | Effect::SplitBrain => {

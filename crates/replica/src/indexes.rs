@@ -1,4 +1,4 @@
-//! Starts and ends this node's builds of secondary indexes, and decides when the node answers queries.
+//! Starts and ends this node's builds of secondary indexes and of the key directory, and decides when the node answers queries.
 //!
 //! All of this happens in global steps, so no shard ever stages a write without the rows of a stored build. The shards do the
 //! rest (`shard/src/index/`).
@@ -7,13 +7,13 @@
 //! written, so a new owner or a recovering replica needs no further build.
 
 use gramme_api::{IndexStatus, NodeStatus};
-use gramme_base::{DecodeError, planted};
+use gramme_base::{ClusterVersion, DecodeError, planted};
 use gramme_cluster::QuorumSpec;
 use gramme_coordinator::bucket_read_quorum;
 use gramme_index::Index;
 use gramme_quorum::Quorum;
 use gramme_ring::NodeId;
-use gramme_shard::{Build, Ineligible};
+use gramme_shard::{Build, Directory, Ineligible};
 use gramme_step::{BatchOp, Effect, MetaRecords, RecordKind, WriteWaiter};
 use gramme_wire::peer::{BuildState, IndexProgress, ReplicaStatus};
 
@@ -22,10 +22,13 @@ use crate::global::GlobalStep;
 /// The record of this node's builds.
 const BUILDS: RecordKind<Vec<StoredBuild>> = RecordKind::new("index-builds");
 
-/// The durable part of a [`Build`].
+/// The ID under which the build of the key directory is stored.
+const DIRECTORY: u64 = u64::MAX;
+
+/// The durable part of a [`Build`] or a [`Directory`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct StoredBuild {
-    /// The ID of the index.
+    /// The ID of the index, or [`DIRECTORY`].
     index: u64,
     number: u64,
 }
@@ -54,24 +57,49 @@ impl GlobalStep<'_> {
             for build in &mut builds {
                 build.index = self.cluster.buckets.index(&build.index.name).unwrap_or(&build.index).clone();
             }
-            self.for_each_shard(|_, shard| shard.store.indexes.set_builds(&builds));
+            let directory = self.shard.store.indexes.directory();
+            self.for_each_shard(|_, shard| shard.store.indexes.set_builds(&builds, directory));
         }
         self.replace_builds(None);
     }
 
+    /// Starts to build the key directory if the cluster version has just come to allow it.
+    pub(crate) fn on_cluster_version(&mut self) {
+        if self.has_directory() && self.shard.store.indexes.directory().is_none() {
+            self.replace_builds(None);
+        }
+    }
+
+    fn has_directory(&self) -> bool {
+        self.cluster.map.layout().cluster_version() >= ClusterVersion::SECOND
+    }
+
     /// Replaces the build `number` with a new one, unless that has already happened.
     pub(crate) fn on_index_damaged(&mut self, number: u64) {
-        let Some(build) = self.shard.store.indexes.builds().find(|build| build.number == number) else {
-            return;
+        let indexes = &self.shard.store.indexes;
+        let report = match indexes.builds().find(|build| build.number == number) {
+            Some(build) => Effect::IndexDamaged(Box::new(build.index.name.clone())),
+            None if indexes.numbers().any(|other| other == number) => Effect::DirectoryDamaged,
+            None => return,
         };
-        self.shard.cx.out.push(Effect::IndexDamaged(Box::new(build.index.name.clone())));
+        self.shard.cx.out.push(report);
         self.replace_builds(Some(number));
     }
 
+    fn stored_builds(&self) -> Vec<StoredBuild> {
+        let indexes = &self.shard.store.indexes;
+        let directory =
+            indexes.directory().map(|directory| StoredBuild { index: DIRECTORY, number: directory.number });
+        indexes
+            .builds()
+            .map(|build| StoredBuild { index: build.index.id, number: build.number })
+            .chain(directory)
+            .collect()
+    }
+
     fn replace_builds(&mut self, damaged: Option<u64>) {
-        let usable = self.shard.store.indexes.builds().filter(|build| Some(build.number) != damaged);
-        let usable: Vec<_> =
-            usable.map(|build| StoredBuild { index: build.index.id, number: build.number }).collect();
+        let mut usable = self.stored_builds();
+        usable.retain(|build| Some(build.number) != damaged);
         let builds = self.assign_builds(&usable);
         self.commit(vec![BUILDS.row(&builds)], WriteWaiter::None);
         self.shard.store.indexes.start_cleanup(&self.shard.cx);
@@ -80,19 +108,29 @@ impl GlobalStep<'_> {
 
     /// Gives each index its build in `usable`, or else a new one. Returns the builds, which the caller must store in this step.
     fn assign_builds(&mut self, usable: &[StoredBuild]) -> Vec<StoredBuild> {
+        let has_directory = self.has_directory();
+        let number_of =
+            |index| usable.iter().find(|stored| stored.index == index).map(|stored| stored.number);
         let cx = &mut self.shard.cx;
         let current = &self.shard.store.indexes;
         let mut builds = Vec::new();
         for index in self.cluster.buckets.indexes() {
-            let number = usable.iter().find(|stored| stored.index == index.id).map(|stored| stored.number);
+            let number = number_of(index.id);
             cx.stats.index_builds += u64::from(number.is_none());
             let number = number.unwrap_or_else(|| cx.random() >> 1);
             let is_ready = current.builds().any(|build| build.number == number && build.is_ready);
             builds.push(Build { number, index: index.clone(), is_ready });
         }
-        self.for_each_shard(|_, shard| shard.store.indexes.set_builds(&builds));
+        let directory = has_directory.then(|| {
+            let number = number_of(DIRECTORY).unwrap_or_else(|| cx.random() >> 1);
+            current
+                .directory()
+                .filter(|directory| directory.number == number)
+                .unwrap_or(Directory { number, is_ready: false })
+        });
+        self.for_each_shard(|_, shard| shard.store.indexes.set_builds(&builds, directory));
         self.update_index_readiness();
-        builds.iter().map(|build| StoredBuild { index: build.index.id, number: build.number }).collect()
+        self.stored_builds()
     }
 
     /// Marks the finished builds as ready, and tells the shards whether the node may answer queries.
@@ -100,10 +138,14 @@ impl GlobalStep<'_> {
     /// A step that makes a partition ineligible or changes the layout must call this. The opposite changes may be noticed later.
     pub(crate) fn update_index_readiness(&mut self) {
         let mut builds: Vec<_> = self.shard.store.indexes.builds().cloned().collect();
+        let mut directory = self.shard.store.indexes.directory();
         let mut is_changed = false;
-        for build in builds.iter_mut().filter(|build| !build.is_ready) {
-            build.is_ready = self.shards().all(|shard| shard.store.indexes.is_built(&shard.cx, build.number));
-            is_changed |= build.is_ready;
+        let states = builds.iter_mut().map(|build| (build.number, &mut build.is_ready));
+        let states =
+            states.chain(directory.iter_mut().map(|directory| (directory.number, &mut directory.is_ready)));
+        for (number, is_ready) in states.filter(|(_, is_ready)| !**is_ready) {
+            *is_ready = self.shards().all(|shard| shard.store.indexes.is_built(&shard.cx, number));
+            is_changed |= *is_ready;
         }
         self.shard.cx.stats.indexes_building = builds.iter().filter(|build| !build.is_ready).count() as u64;
         let refusal =
@@ -111,7 +153,7 @@ impl GlobalStep<'_> {
         self.for_each_shard(|_, shard| {
             shard.store.indexes.set_refusal(refusal);
             if is_changed {
-                shard.store.indexes.set_builds(&builds);
+                shard.store.indexes.set_builds(&builds, directory);
             }
         });
     }

@@ -17,7 +17,7 @@ mod start;
 mod status;
 
 pub use gramme_cluster::{MAX_COPY_AGE_MS, PROVISIONAL_DELAY_US};
-pub use gramme_shard::Build;
+pub use gramme_shard::{Build, Directory};
 pub use replica::{HANDOVER_TIMEOUT_US, LiveData, Replica, ShardGuard};
 pub use routes::{ClientRoute, ClientRoutes};
 pub use start::{StartError, tolerates_loss};

@@ -18,7 +18,7 @@ use gramme_cluster::ClusterState;
 use gramme_cluster::NodeTotals;
 use gramme_object::Key;
 use gramme_ring::{Layout, NodeId, PartitionId, Partitioner};
-use gramme_shard::Build;
+use gramme_shard::{Build, Directory};
 use gramme_step::{Effect, Input, Now, RequestId, shard_for};
 use gramme_wire::PeerMessage;
 
@@ -217,7 +217,7 @@ impl Replica {
                 live.objects += backlog.summary.count;
                 live.object_bytes += backlog.bytes;
             }
-            let indexes = shard.store.indexes.total_size(&shard.cx);
+            let indexes = shard.store.indexes.total_size();
             live.index_rows += indexes.rows;
             live.index_bytes += indexes.bytes;
         }
@@ -285,6 +285,12 @@ impl Replica {
     #[must_use]
     pub fn index_builds(&self) -> Vec<Build> {
         self.shard(0).store.indexes.builds().cloned().collect()
+    }
+
+    /// Returns this node's build of the key directory.
+    #[must_use]
+    pub fn directory(&self) -> Option<Directory> {
+        self.shard(0).store.indexes.directory()
     }
 
     /// Returns the current layout, or `None` if it is not durable yet.

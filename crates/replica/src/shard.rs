@@ -680,7 +680,7 @@ impl Shard {
             Timer::Explain(id) => coordinator.on_explain_deadline(local, id),
             Timer::Export(id) => coordinator.on_export_timer(local, id),
             Timer::IndexQuery(id) => coordinator.on_index_query_deadline(local, id),
-            Timer::List(id) => coordinator.on_list_deadline(local.cx, cluster, id),
+            Timer::List(id) => coordinator.on_list_deadline(local, id),
             Timer::Heartbeat
             | Timer::Throttle
             | Timer::VerifyDeadline

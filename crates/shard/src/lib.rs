@@ -8,7 +8,7 @@ mod shard_context;
 mod space_filter;
 mod store;
 
-pub use index::{Build, ShardIndexes};
+pub use index::{Build, Directory, ShardIndexes};
 pub use serve::{
     MAX_ACTORS_PER_ROUND, MAX_PARTITIONS_PER_REQUEST, MAX_REPLY_BYTES, decode_incoming, digest, through,
 };

@@ -2,34 +2,27 @@
 //!
 //! One request covers a range of hashes that may span hundreds of partitions. The replica reports the rows of
 //! the partitions that it owns, without their values, and names the partitions for which it does not count
-//! toward a quorum. It reads only the Merkle leaves that may contain the listed bucket (`store/summary.rs`),
-//! and reads adjacent leaves with one scan. An empty bucket therefore needs no disk read.
+//! toward a quorum. It reads the rows from the key directory (`list/names.rs`) if it can, and otherwise from the objects
+//! (`list/objects.rs`). It reads nothing for a partition whose Merkle root is that of the page's draft.
 //!
 //! The reply ends when the request's row limit is used up, or at the end of this shard.
 
-use gramme_api::{HashedKey, ScanBound, digest_of};
-use gramme_object::{ConflictResolution, Key, Object, StoredObject, TimeBounds};
+mod names;
+mod objects;
+
+use gramme_api::{HashedKey, ScanBound};
+use gramme_base::planted;
+use gramme_object::{ConflictResolution, Key, Object, TimeBounds};
 use gramme_ring::{KeyHash, NodeId, PartitionId};
-use gramme_step::{KeyScan, LoadFailed, PAGE_ROWS, ReplyTo, RequestId, ScanPage, ScanRange, ScanWaiter};
+use gramme_step::{KeyScan, PAGE_ROWS, ReplyTo, RequestId};
 use gramme_wire::PeerMessage;
-use gramme_wire::peer::{ListKeys, ListKeysReply, ListedRow, ReplicaStatus, ReplyHeader};
+use gramme_wire::peer::{ListKeys, ListKeysReply, ListStep, ReplicaStatus, ReplyHeader};
 
 use crate::shard_context::{ShardContext, reply_header, status_if_eligible};
-use crate::store::BucketFilter;
 
-/// The cost of starting a scan, in rows. A scan reads through up to this many unwanted rows instead of ending.
-const SCAN_COST_ROWS: u64 = 8;
-/// The number of bytes of stored objects that count as one additional row toward a listing's row limit.
-const BYTES_PER_ROW: usize = 4 << 10;
-
-/// The next action of a replica that is serving a key listing.
-enum Next {
-    /// Scan an inclusive range of hashes.
-    Scan(u64, u64),
-    /// Send the reply, which is complete up to and including this hash.
-    Reply(u64),
-    /// Reject the request, because it is based on an outdated layout.
-    Reject,
+/// Returns `true` if the draft's rows of `partition` stand for those of this replica.
+fn is_drafted(scan: &KeyScan, partition: PartitionId) -> bool {
+    scan.roots.binary_search_by_key(&partition.prefix, |(other, _)| other.prefix).is_ok()
 }
 
 impl ShardContext<'_> {
@@ -57,7 +50,7 @@ impl ShardContext<'_> {
         } else {
             self.store.is_overloaded(self.cx).then_some(ReplicaStatus::Overloaded)
         };
-        let scan = Box::new(KeyScan {
+        let mut scan = Box::new(KeyScan {
             reply_to: ReplyTo { node: from, id },
             after,
             hashes: (request.first, request.first),
@@ -65,89 +58,33 @@ impl ShardContext<'_> {
             rows_left: u64::from(request.limit).clamp(1, PAGE_ROWS as u64),
             rows: Vec::new(),
             unavailable: Vec::new(),
+            roots: Vec::new(),
             request,
         });
-        match rejection {
-            Some(status) => self.reject_listing(&scan, status),
-            None => self.continue_listing(scan),
+        if let Some(status) = rejection {
+            return self.reject_listing(&scan, status);
+        }
+        if let ListStep::Confirm(drafted) = &scan.request.step {
+            scan.roots = drafted
+                .iter()
+                .copied()
+                .filter(|&(partition, root)| self.confirms(&scan, partition, root))
+                .collect();
+        }
+        let directory = self.store.indexes.directory().filter(|directory| directory.is_ready);
+        match (&scan.request.step, directory.zip(names::any_key(&scan.request))) {
+            (ListStep::Objects, _) | (ListStep::Confirm(_), None) => self.continue_listing(scan),
+            (ListStep::Draft, None) => self.reject_listing(&scan, ReplicaStatus::IndexBuilding),
+            (ListStep::Draft | ListStep::Confirm(_), Some((directory, key))) => {
+                self.list_names(scan, directory, &key); }
         }
     }
 
-    /// Starts the next scan of a listing at the hash `scan.hashes.0` or later, or sends the reply.
-    fn continue_listing(&mut self, mut scan: Box<KeyScan>) {
-        match self.plan_scan(&mut scan) {
-            Next::Scan(first, last) => {
-                scan.hashes = (first, last);
-                let rows = ScanRange::Range { partition: self.cx.shard_range, first, last };
-                let after = scan.after.clone();
-                self.store.scan(self.cx, rows, after, ScanWaiter::ListKeys(scan));
-            }
-            Next::Reply(through) => self.respond_listing(*scan, ScanBound::end_of(through)),
-            Next::Reject => self.reject_listing(&scan, ReplicaStatus::StaleEpoch),
-        }
-    }
-
-    /// Finds the next run of leaves that a listing must read, and records the partitions that it touches.
-    fn plan_scan(&self, scan: &mut KeyScan) -> Next {
-        let filter = BucketFilter::new(&scan.request.bucket_type, scan.request.bucket.as_deref());
-        let map = &self.cluster.map;
-        let start = scan.hashes.0;
-        let end = self.listing_end(scan);
-        let from = map.layout().partition_of(KeyHash(start));
-        let to = map.layout().partition_of(KeyHash(end));
-        let mut run = None::<(u64, u64)>;
-        let mut rows = 0;
-        let mut gap = 0;
-        scan.partitions.clear();
-        'partitions: for partition in (from.prefix..=to.prefix).map(|prefix| PartitionId { prefix, ..from }) {
-            let owned = match (self.listing_status(scan, partition), self.store.owned(partition)) {
-                (ReplicaStatus::StaleEpoch, _) => return Next::Reject,
-                (ReplicaStatus::DoneSynced, Some(owned)) => owned,
-                _ if run.is_some() => break,
-                (ReplicaStatus::NotOwner, _) => continue,
-                (status, _) => {
-                    scan.unavailable.push((partition, status));
-                    continue;
-                }
-            };
-            if !owned.buckets.may_contain(filter) {
-                gap += owned.total().count;
-                if run.is_some() && gap > SCAN_COST_ROWS {
-                    break;
-                }
-                continue;
-            }
-            let leaves = || {
-                (0..self.store.leaves_per_partition())
-                    .map(|leaf| (leaf, owned.leaf(leaf).count, owned.buckets.leaf_may_contain(leaf, filter)))
-                    .filter(|(leaf, count, _)| *count > 0 && map.leaf_range(partition, *leaf).1 >= start)
-            };
-            // The page ends where the first reply ends. If the owners of all large partitions in the range
-            // started to read them, most of that work would be discarded.
-            let wanted: u64 = leaves().filter(|(.., is_match)| *is_match).map(|(_, count, _)| count).sum();
-            if partition != scan.request.header.partition && rows + wanted > scan.rows_left {
-                if run.is_some() {
-                    break;
-                }
-                return Next::Reply(partition.range().0.max(start) - 1);
-            }
-            scan.partitions.push((partition, owned.change_count()));
-            for (leaf, count, is_match) in leaves() {
-                if is_match {
-                    let (first, last) = map.leaf_range(partition, leaf);
-                    run = Some((run.map_or(first.max(start), |(first, _)| first), last));
-                    rows += count;
-                    gap = 0;
-                } else {
-                    gap += count;
-                }
-                if run.is_some() && (rows >= scan.rows_left || gap > SCAN_COST_ROWS) {
-                    break 'partitions;
-                }
-            }
-        }
-        run.filter(|(first, _)| *first <= end)
-            .map_or(Next::Reply(end), |(first, last)| Next::Scan(first, last.min(end)))
+    /// Returns `true` if this replica of `partition` counts toward the quorum of a listing, and has the Merkle root `root`.
+    fn confirms(&self, scan: &KeyScan, partition: PartitionId, root: u128) -> bool {
+        let owned = self.store.owned(partition);
+        owned.is_some_and(|owned| owned.total().sum == root || planted!(ConfirmAnyDraft))
+            && self.listing_status(scan, partition) == ReplicaStatus::DoneSynced
     }
 
     /// Returns the last hash that the reply to a listing request can cover.
@@ -171,66 +108,47 @@ impl ShardContext<'_> {
         }
     }
 
-    /// Adds a scanned page of rows to a key listing, and then starts the next scan or sends the reply.
-    pub fn on_list_page(&mut self, mut scan: Box<KeyScan>, result: Result<ScanPage, LoadFailed>) {
-        let (_, last) = scan.hashes;
-        let partitions = std::mem::take(&mut scan.partitions);
-        // The partitions may have changed owners or lost data during the scan.
-        for (partition, _) in &partitions {
-            match self.listing_status(&scan, *partition) {
-                ReplicaStatus::StaleEpoch => return self.reject_listing(&scan, ReplicaStatus::StaleEpoch),
-                ReplicaStatus::DoneSynced if result.is_ok() => {}
+    /// Records those of the `scanned` partitions that no longer count toward a quorum, because they have changed owners or lost
+    /// data during the scan, or because it `has_failed`. Returns `false` if the request is outdated.
+    fn recheck_partitions(
+        &self,
+        scan: &mut KeyScan,
+        scanned: &[(PartitionId, u64)],
+        has_failed: bool,
+    ) -> bool {
+        for (partition, _) in scanned {
+            match self.listing_status(scan, *partition) {
+                ReplicaStatus::StaleEpoch => return false,
+                ReplicaStatus::DoneSynced if !has_failed => {}
                 ReplicaStatus::DoneSynced => scan.unavailable.push((*partition, ReplicaStatus::DiskError)),
                 status => scan.unavailable.push((*partition, status)),
             }
         }
-        let Ok(page) = result else { return self.respond_listing(*scan, ScanBound::end_of(last)) };
-        for (partition, change_count) in partitions {
-            self.store.refresh_summary(partition, change_count, &scan, &page);
-        }
-        let ListKeys { bucket_type, bucket, .. } = &scan.request;
-        let wanted = page.rows.iter().filter(|(HashedKey { key, .. }, _)| {
-            key.bucket_type() == bucket_type.as_str()
-                && bucket.as_deref().is_none_or(|name| key.bucket() == name)
-        });
-        let rows: Vec<_> =
-            wanted.filter_map(|(hashed_key, stored)| self.listed_row(hashed_key, stored)).collect();
-        scan.rows.extend(rows);
-        let cost: usize = page.rows.iter().map(|(_, stored)| 1 + stored.len() / BYTES_PER_ROW).sum();
-        scan.rows_left = scan.rows_left.saturating_sub(SCAN_COST_ROWS + cost as u64);
-        if page.next.is_some() || scan.rows_left == 0 || last == self.listing_end(&scan) {
-            return self.respond_listing(*scan, crate::serve::through(&page, last));
-        }
-        scan.hashes = (last + 1, last + 1);
-        self.continue_listing(scan);
+        true
     }
 
-    /// Describes a stored row for a listing, or returns `None` if it has no versions.
-    fn listed_row(&self, hashed_key: &HashedKey, stored: &StoredObject) -> Option<ListedRow> {
-        let key = hashed_key.key.clone();
-        match stored.decode() {
-            Ok(object) if !self.store.is_staged(self.cx, hashed_key) => {
-                let digest = (!object.versions().is_empty()).then(|| digest_of(&key, &object).0)?;
-                Some(ListedRow { has_value: self.is_listed(&key, object), digest: Some(digest), key })
-            }
-            // The coordinator reads the key with a get, which waits for durability and reports corruption.
-            _ => Some(ListedRow { key, digest: None, has_value: false }),
-        }
+    /// Returns the digest of a key's Merkle leaf, unless the key is not durable, or the leaf has changed since the start of
+    /// the scan. `scanned` has the change count of each partition at that time.
+    fn scanned_leaf_digest(&self, scanned: &[(PartitionId, u64)], hashed_key: &HashedKey) -> Option<u128> {
+        let at =
+            scanned.binary_search_by_key(&hashed_key.partition.prefix, |(other, _)| other.prefix).ok()?;
+        let digest = self.store.unchanged_leaf_digest(hashed_key, scanned[at].1)?;
+        (!self.store.is_staged(self.cx, hashed_key)).then_some(digest)
     }
 
     fn respond_listing(&mut self, scan: KeyScan, through: ScanBound) {
         let header = self.listing_header(&scan, ReplicaStatus::DoneSynced);
-        let KeyScan { reply_to, rows, mut unavailable, .. } = scan;
+        let KeyScan { reply_to, rows, mut unavailable, roots, .. } = scan;
         unavailable.sort_by_key(|(partition, _)| partition.prefix);
-        let reply = ListKeysReply { header, rows, unavailable, through: through.hash, last_key: through.key };
+        let reply =
+            ListKeysReply { header, rows, unavailable, through: through.hash, last_key: through.key, roots };
         self.cx.respond(reply_to, PeerMessage::ListKeysReply(reply));
     }
 
     fn reject_listing(&mut self, scan: &KeyScan, status: ReplicaStatus) {
         let header = self.listing_header(scan, status);
-        let rows = Vec::new();
-        let unavailable = Vec::new();
-        let reply = ListKeysReply { header, rows, unavailable, through: 0, last_key: None };
+        let (rows, unavailable, roots) = Default::default();
+        let reply = ListKeysReply { header, rows, unavailable, through: 0, last_key: None, roots };
         self.cx.respond(scan.reply_to, PeerMessage::ListKeysReply(reply));
     }
 

@@ -18,6 +18,19 @@ pub struct IndexRow {
     pub row: Bytes,
 }
 
+/// An index row with the number that is stored in it. Only the rows of the key directory have one other than 0.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct IndexEntry {
+    pub row: IndexRow,
+    pub value: u64,
+}
+
+impl From<IndexRow> for IndexEntry {
+    fn from(row: IndexRow) -> Self {
+        Self { row, value: 0 }
+    }
+}
+
 /// A read of index rows.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum IndexRead {
@@ -25,14 +38,14 @@ pub enum IndexRead {
     ///
     /// After `timeout_ms`, the read may end early or fail.
     Range { from: IndexRow, to: IndexRow, is_reversed: bool, limit: usize, timeout_ms: Option<u32> },
-    /// Returns those of the given rows that do not exist.
-    Missing(Vec<IndexRow>),
+    /// Returns those of the given rows that do not exist, or have another value.
+    Missing(Vec<IndexEntry>),
 }
 
 /// The result of an [`IndexRead`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct IndexPage {
-    pub rows: Vec<IndexRow>,
+    pub rows: Vec<IndexEntry>,
     /// The row up to which a range was read, if more rows may follow. That row need not exist.
     pub through: Option<IndexRow>,
 }

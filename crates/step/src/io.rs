@@ -17,7 +17,7 @@ use gramme_wire::PeerMessage;
 use gramme_wire::peer::{DiskPressure, Priority};
 
 use crate::ids::{BatchSeq, Instant, RequestId};
-use crate::index::{Candidate, IndexPage, IndexRead, IndexRow, Verdict};
+use crate::index::{Candidate, IndexEntry, IndexPage, IndexRead, IndexRow, Verdict};
 use crate::meta::record_version;
 use gramme_api::{ClientRequest, HashedKey, HostStatus, NodeTooOld, Response, origin_partition};
 
@@ -301,6 +301,8 @@ pub enum Effect {
     ReadIndex { read: u64, rows: IndexRead },
     /// Report that this node builds a secondary index again, because its rows do not match the objects.
     IndexDamaged(Box<gramme_index::IndexName>),
+    /// Reports that the key directory does not match the stored objects, and is being built again.
+    DirectoryDamaged,
     /// Run scripts outside the state machine. Other puts of the key wait for [`Input::ScriptsFinished`], which
     /// must always follow.
     RunScripts(Box<ScriptJob>),
@@ -373,7 +375,7 @@ pub enum BatchOp {
     /// Deletes the row of a key, with its layers.
     Removed { hashed_key: HashedKey },
     /// Stores a row of a secondary index.
-    IndexRow(IndexRow),
+    IndexRow(IndexEntry),
     /// Deletes a row of a secondary index.
     IndexRowRemoved(IndexRow),
     /// Stores the new value of a leaf of a partition's Merkle tree.
@@ -437,7 +439,7 @@ impl BatchOp {
                     + added.map(|layer| layer.bytes.len()).sum::<usize>()
             }
             Self::Removed { hashed_key } => hashed_key.key.as_bytes().len(),
-            Self::IndexRow(row) | Self::IndexRowRemoved(row) => row.row.len(),
+            Self::IndexRow(IndexEntry { row, .. }) | Self::IndexRowRemoved(row) => row.row.len(),
             Self::Partition { record, .. } => record.len(),
             Self::Delta { delta, .. } => delta.len(),
             Self::Meta { name, value } => name.len() + value.len(),

@@ -21,7 +21,7 @@ pub use commit_tracker::CommitTracker;
 pub use config::{Config, Limits, ReadPath};
 pub use hybrid_clock::HybridClock;
 pub use ids::{BatchSeq, Instant, RequestId};
-pub use index::{Candidate, IndexPage, IndexRead, IndexRow, Verdict};
+pub use index::{Candidate, IndexEntry, IndexPage, IndexRead, IndexRow, Verdict};
 pub use io::{
     BatchOp, ClientRequestId, Effect, Input, LoadFailed, Now, ScanPage, ScanRange, ScriptJob, ScriptResult,
     ShardEvent, StoredPartition, StoredState,

@@ -263,6 +263,8 @@ pub struct KeyScan {
     pub rows: Vec<ListedRow>,
     /// The owned partitions for which the reply does not count toward a quorum, each with the reason.
     pub unavailable: Vec<(PartitionId, ReplicaStatus)>,
+    /// The partitions whose rows are those of the draft, in ascending order, each with its Merkle root.
+    pub roots: Vec<(PartitionId, u128)>,
 }
 
 /// A coordinator's pending request for a range of keys within one key group.
@@ -431,6 +433,8 @@ pub enum CommitWaiter {
     CacheEntry(HashedKey, BatchSeq),
     /// A scan that waits for a write batch to become durable, because it must include that batch's rows.
     Scan(u64, ScanRange, Option<HashedKey>, usize, Priority),
+    /// A read of index rows that waits for the same reason.
+    ReadIndex(u64, Box<crate::IndexRead>),
 }
 
 /// The versions because of which a replica has rejected a write, or a part of it.

@@ -76,7 +76,7 @@ pub(crate) fn successor(row: &RowKey) -> RowKey {
     RowKey { key: [&row.key[..], &[0]].concat().into(), ..*row }
 }
 
-/// Reads at most `limit` rows of `range`. Their values are empty.
+/// Reads at most `limit` rows of `range`.
 pub(crate) fn page(
     shared: &Shared,
     range: &IndexRange,
@@ -91,13 +91,13 @@ pub(crate) fn page(
     // One further row shows whether the page is the last.
     let mut chunk_rows = MAX_CHUNK_ROWS.min(limit + 1);
     while let Some(mut chunk) = Chunk::start(shared, &rest, chunk_rows) {
-        for name in chunk.read(limit + 1 - page.rows.len(), deadline)? {
+        for (name, value) in chunk.read(limit + 1 - page.rows.len(), deadline)? {
             if page.rows.len() == limit || bytes >= PAGE_BYTES {
                 page.next = page.rows.last().map(|(last, _)| last.clone());
                 return Ok(page);
             }
             bytes += name.key.len();
-            page.rows.push((name, Row::default()));
+            page.rows.push((name, Row { value, layers: Vec::new() }));
         }
         if has_passed(deadline) {
             let found = page.rows.last().map(|(name, _)| name);
@@ -132,7 +132,7 @@ struct Chunk<'a> {
 
 /// The first rows of a chunk that only the engine has.
 struct StoredRows {
-    names: Vec<RowKey>,
+    rows: Vec<(RowKey, Bytes)>,
     /// The cost of the deleted rows before each row, and after the last one.
     costs: Vec<Duration>,
 }
@@ -157,42 +157,51 @@ impl<'a> Chunk<'a> {
     }
 
     /// Returns the rows of the chunk in scan order. The chunk ends early after `wanted` stored rows, or at the deadline.
-    fn read(&mut self, wanted: usize, deadline: Option<Instant>) -> Result<Vec<RowKey>, ReadError> {
+    fn read(&mut self, wanted: usize, deadline: Option<Instant>) -> Result<Vec<(RowKey, Bytes)>, ReadError> {
         let stored = self.read_engine(wanted, deadline)?;
         if let Some(last) = &self.stopped_at {
             self.range = self.range.through(last);
             self.buffered.retain(|(name, _)| self.range.order(name, last).is_le());
         }
-        let mut names = stored.names.clone();
+        let mut rows = stored.rows.clone();
         for (name, row) in &self.buffered {
-            if matches!(row, BufferedRow::Data { .. }) {
-                names.push(name.clone());
+            if let BufferedRow::Data { value, .. } = row {
+                rows.push((name.clone(), value.clone()));
             }
         }
-        names.sort_by(|one, other| self.range.order(one, other));
-        self.empty = self.empty_ranges(&names, &stored);
-        Ok(names)
+        rows.sort_by(|(one, _), (other, _)| self.range.order(one, other));
+        self.empty = self.empty_ranges(&rows, &stored);
+        Ok(rows)
     }
 
     fn read_engine(&mut self, limit: usize, deadline: Option<Instant>) -> Result<StoredRows, ReadError> {
-        let mut stored = StoredRows { names: Vec::new(), costs: Vec::new() };
+        let mut stored = StoredRows { rows: Vec::new(), costs: Vec::new() };
         let mut checked = Ok(());
         let mut cost = Duration::ZERO;
         let mut visited = 0;
         let mut visit = |key: &[u8], header: Option<Bytes>| {
             if let Some(header) = header {
-                checked = rows::read_digest(key, &header).map(drop);
-                if let Some(name) = RowKey::from_engine_key_in(Namespace::Index, key)
-                    && self.buffered.binary_search_by(|(other, _)| self.range.order(other, &name)).is_err()
-                {
-                    stored.names.push(name);
-                    stored.costs.push(std::mem::take(&mut cost));
+                match (
+                    rows::get_data(self.shared.engine(), key, &header),
+                    RowKey::from_engine_key_in(Namespace::Index, key),
+                ) {
+                    (Err(error), _) => checked = Err(error),
+                    (Ok(row), Some(name))
+                        if self
+                            .buffered
+                            .binary_search_by(|(other, _)| self.range.order(other, &name))
+                            .is_err() =>
+                    {
+                        stored.rows.push((name, row.value));
+                        stored.costs.push(std::mem::take(&mut cost));
+                    }
+                    (Ok(_), _) => {}
                 }
             } else {
                 cost += DELETED_ROW_COST;
             }
             visited += 1;
-            if stored.names.len() == limit || visited % ROWS_PER_CHECK == 0 && has_passed(deadline) {
+            if stored.rows.len() == limit || visited % ROWS_PER_CHECK == 0 && has_passed(deadline) {
                 self.stopped_at = RowKey::from_engine_key_in(Namespace::Index, key);
             }
             checked.is_ok() && self.stopped_at.is_none()
@@ -207,17 +216,19 @@ impl<'a> Chunk<'a> {
         Ok(stored)
     }
 
-    /// Returns the expensive ranges between `names`, which are all rows of the chunk. Also returns the ranges at both ends,
+    /// Returns the expensive ranges between `rows`, which are all rows of the chunk. Also returns the ranges at both ends,
     /// which may extend a gap.
-    fn empty_ranges(&self, names: &[RowKey], stored: &StoredRows) -> Vec<EmptyRange> {
+    fn empty_ranges(&self, rows: &[(RowKey, Bytes)], stored: &StoredRows) -> Vec<EmptyRange> {
         let mut ranges = Vec::new();
         let mut previous = None;
-        let mut passed = 0;
-        for next in names.iter().map(Some).chain([None]) {
+        let (mut buffered_passed, mut stored_passed) = (0, 0);
+        for next in rows.iter().map(|(name, _)| Some(name)).chain([None]) {
             let is_before = |name: &RowKey| next.is_none_or(|next| self.range.order(name, next).is_lt());
-            let buffered = self.buffered[passed..].partition_point(|(name, _)| is_before(name));
-            let cost =
-                stored.costs[stored.names.partition_point(is_before)] + DELETED_ROW_COST * buffered as u32;
+            let buffered =
+                self.buffered[buffered_passed..].iter().take_while(|(name, _)| is_before(name)).count();
+            stored_passed +=
+                stored.rows[stored_passed..].iter().take_while(|(name, _)| is_before(name)).count();
+            let cost = stored.costs[stored_passed] + DELETED_ROW_COST * buffered as u32;
             if cost >= MIN_GAP_COST || previous.is_none() || next.is_none() {
                 let mut range = self.range.clone();
                 if let Some(previous) = previous {
@@ -229,7 +240,7 @@ impl<'a> Chunk<'a> {
                 ranges.push(EmptyRange { rows: range.from..range.to, cost });
             }
             previous = next;
-            passed += buffered;
+            buffered_passed += buffered;
         }
         ranges
     }

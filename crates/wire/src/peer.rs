@@ -406,12 +406,15 @@ messages! {
         pub after: Option<Key>,
         /// The maximum number of rows to read, including those of other buckets.
         pub limit: u32,
+        ;
+        pub step: ListStep => SECOND,
     }
 
     /// A replica's summary of one row for a key listing.
     pub struct ListedRow {
         pub key: Key,
-        /// The digest of the row's versions, or `None` if the row is corrupt or not durable yet.
+        /// The digest of the row's versions or, after a [`ListStep`] that says so, of its Merkle leaf. It is `None` if the key
+        /// must be read, as when the row is corrupt or not durable yet.
         pub digest: Option<u128>,
         /// Whether the row has a value that is neither deleted nor expired.
         pub has_value: bool,
@@ -430,6 +433,9 @@ messages! {
         pub through: u64,
         /// If set, the rows with the hash `through` are complete only up to this key.
         pub last_key: Option<Key>,
+        ;
+        /// The partitions whose rows are those of the draft, in ascending order, each with its Merkle root.
+        pub roots: Vec<(PartitionId, u128)> => SECOND,
     }
 
     /// A notification that another process used the recipient's node identity and was rejected. That process
@@ -480,6 +486,21 @@ pub struct Timeline {
 }
 
 gramme_base::structs! { Timeline { id: u64, end: u64 } }
+
+/// The part that a [`ListKeys`] request plays in a page of a listing.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub enum ListStep {
+    /// The replica reads the objects, and reports the digest of each.
+    #[default]
+    Objects,
+    /// The replica writes the page's *draft* from its key directory. Each row has the digest of its Merkle leaf.
+    Draft,
+    /// The replica compares the draft's Merkle roots, which are in ascending order, with its own. It lists only the other
+    /// partitions. Each row has the digest of its Merkle leaf.
+    Confirm(Vec<(PartitionId, u128)>),
+}
+
+gramme_base::enums! { ListStep { Objects = 0, Draft = 1, Confirm(roots) = 2 } }
 
 /// A node's authenticated record of a peer's last known log position, used for rollback detection.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -27,7 +27,7 @@ use gramme_wire::peer::{
     AckStatus, ChannelMessage, ClockEcho, CompareRange, CompareRangeReply, ComparedKey, Degradation,
     DiskPressure, Drain, DrainReply, DuplicateIdentity, Durability, Forward, ForwardReply, Fragment,
     GetLayout, GetProgress, Gossip, HandoffWatermark, Health, Heartbeat, Hint, HintReply, LatencyReport,
-    LayoutDeltas, Leaves, LeavesReply, ListKeys, ListKeysReply, ListedRow, LogPosition, NewLayout,
+    LayoutDeltas, Leaves, LeavesReply, ListKeys, ListKeysReply, ListStep, ListedRow, LogPosition, NewLayout,
     PartitionLeaves, PartitionSeenSet, PaxosMessage, Position, Probe, Progress, Properties, PropertiesReply,
     PropertiesVersion, Put, PutOutput, RangeDigest, Read, ReadDigests, ReadDigestsReply, ReadExtras,
     ReadReply, ReadReplyExtras, Repair, ReplicaStatus, ReplyHeader, RequestHeader, RetireActors,
@@ -467,6 +467,7 @@ fn peer_messages() -> Vec<PeerMessage> {
             last: 6,
             after: Some(key()),
             limit: 7,
+            step: ListStep::Objects,
         }),
         PeerMessage::ListKeysReply(ListKeysReply {
             header: reply(ReplicaStatus::DoneSynced),
@@ -474,6 +475,7 @@ fn peer_messages() -> Vec<PeerMessage> {
             unavailable: vec![(header().partition, ReplicaStatus::Recovering)],
             through: 6,
             last_key: Some(key()),
+            roots: Vec::new(),
         }),
         PeerMessage::GetLayout(GetLayout { known: LayoutId::new(1, 2) }),
         PeerMessage::NewLayout(Box::new(NewLayout { layout: transferring_layout() })),
@@ -877,6 +879,18 @@ fn second_version_messages() -> Vec<PeerMessage> {
                 *read =
                     ReadReply::new(reply(ReplicaStatus::DoneSynced), Bytes::from("o").into(), Some(extras));
             }
+            _ => continue,
+        }
+        messages.push(message);
+    }
+    for mut message in peer_messages() {
+        let roots = vec![(header().partition, 8)];
+        match &mut message {
+            PeerMessage::ListKeys(request) => {
+                messages.push(PeerMessage::ListKeys(ListKeys { step: ListStep::Draft, ..request.clone() }));
+                request.step = ListStep::Confirm(roots);
+            }
+            PeerMessage::ListKeysReply(reply) => reply.roots = roots,
             _ => continue,
         }
         messages.push(message);

@@ -99,6 +99,7 @@ impl GlobalStep<'_> {
         let removed = self.update_cluster_state(layout);
         self.verify_partitions();
         self.update_index_readiness();
+        self.on_cluster_version();
         if is_split {
             self.for_each_shard(|cluster, shard| shard.reset_after_split(cluster));
             self.transfers.reset_after_split();

@@ -13,8 +13,8 @@ use gramme_replica::Replica;
 use gramme_ring::change::{LayoutDelta, PartitionChange};
 use gramme_ring::{Layout, Member, NodeId, PartitionId, Partitioner, PlanRequest, plan};
 use gramme_step::{
-    BatchOp, BatchSeq, ClientRequestId, Config, Effect, IndexPage, IndexRead, IndexRow, Input, Instant,
-    Limits, Now, RequestId, ScanPage, ScanRange, ScriptJob, StoredPartition, StoredState,
+    BatchOp, BatchSeq, ClientRequestId, Config, Effect, IndexEntry, IndexPage, IndexRead, IndexRow, Input,
+    Instant, Limits, Now, RequestId, ScanPage, ScanRange, ScriptJob, StoredPartition, StoredState,
 };
 use gramme_vclock::{Context, Dot};
 use gramme_wire::PeerMessage;
@@ -55,7 +55,7 @@ pub(crate) struct Harness {
     /// The stored form of the objects and hints that were written with layers.
     pub(crate) layered: std::collections::BTreeMap<HashedKey, StoredObject>,
     /// The rows of secondary indexes.
-    pub(crate) index_rows: std::collections::BTreeSet<IndexRow>,
+    pub(crate) index_rows: std::collections::BTreeMap<IndexRow, u64>,
     /// Whether the test removes rows of an index, or damages them.
     pub(crate) may_damage_index: bool,
     /// The results of scans and index reads that have not been delivered, while the test holds them back.
@@ -256,7 +256,7 @@ pub(crate) fn start_with_config(config: Config, recovered: StoredState) -> Harne
         removed: std::collections::BTreeSet::new(),
         hints: std::collections::BTreeMap::new(),
         layered: std::collections::BTreeMap::new(),
-        index_rows: std::collections::BTreeSet::new(),
+        index_rows: std::collections::BTreeMap::new(),
         may_damage_index: false,
         held_reads: None,
         base: recovered.position,
@@ -417,6 +417,7 @@ impl Harness {
                 | Effect::StrictKeys(_)
                 | Effect::Users(_) => {}
                 // The node would build the index again, which hides the fault that has damaged it.
+                Effect::DirectoryDamaged => assert!(self.may_damage_index, "the directory lacks rows"),
                 Effect::IndexDamaged(index) => assert!(self.may_damage_index, "{index:?} lacks rows"),
                 Effect::Send { to, message: PeerMessage::Coordination(message), .. } => {
                     self.announced.insert(to, *message);
@@ -490,15 +491,19 @@ impl Harness {
     fn index_page(&self, read: IndexRead) -> IndexPage {
         match read {
             IndexRead::Missing(mut rows) => {
-                rows.retain(|row| !self.index_rows.contains(row));
+                rows.retain(|entry| self.index_rows.get(&entry.row) != Some(&entry.value));
                 IndexPage { rows, through: None }
             }
             IndexRead::Range { from, to, is_reversed, limit, .. } => {
-                let mut rows: Vec<_> = self.index_rows.range(from..to).cloned().collect();
+                let mut rows: Vec<_> = self
+                    .index_rows
+                    .range(from..to)
+                    .map(|(row, value)| IndexEntry { row: row.clone(), value: *value })
+                    .collect();
                 if is_reversed {
                     rows.reverse();
                 }
-                let through = (rows.len() > limit).then(|| rows[limit - 1].clone());
+                let through = (rows.len() > limit).then(|| rows[limit - 1].row.clone());
                 rows.truncate(limit);
                 IndexPage { rows, through }
             }
@@ -599,7 +604,7 @@ impl Harness {
                     self.removed.insert(hashed_key.key);
                 }
                 BatchOp::Removed { hashed_key } => drop(self.hints.remove(&hashed_key)),
-                BatchOp::IndexRow(row) => drop(self.index_rows.insert(row)),
+                BatchOp::IndexRow(IndexEntry { row, value }) => drop(self.index_rows.insert(row, value)),
                 BatchOp::IndexRowRemoved(row) => drop(self.index_rows.remove(&row)),
                 BatchOp::TestNext => {}
                 BatchOp::Meta { name, value } => drop(self.disk.meta.insert(name, value)),

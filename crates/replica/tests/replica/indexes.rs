@@ -93,7 +93,12 @@ impl Harness {
         let term = |row: &Bytes| {
             row[1..].split(|byte| *byte == 0).next().unwrap_or_default().escape_ascii().to_string()
         };
-        self.index_rows.iter().map(|stored| term(&stored.row)).collect()
+        let directory = self.replica.directory().map(|directory| directory.number);
+        self.index_rows
+            .keys()
+            .filter(|stored| Some(stored.build) != directory)
+            .map(|stored| term(&stored.row))
+            .collect()
     }
 
     /// Delivers a peer's request for all rows of the index.
@@ -324,7 +329,7 @@ pub(crate) fn any_loss_starts_new_build() {
     let mut harness = harness.restart_with_index(StoredState { has_losses: false, ..harness.disk.clone() });
     assert_eq!(harness.scan_index(), Err(ReplicaStatus::IndexBuilding));
     harness.finish_background_work();
-    assert_eq!((harness.scan_index(), harness.index_rows.len()), (Ok(1), 1));
+    assert_eq!((harness.scan_index(), harness.stored_terms().len()), (Ok(1), 1));
 }
 
 #[test]
@@ -368,14 +373,14 @@ fn build_waits_for_disk_space_and_drop_does_not() {
     harness.step(Input::DiskPressure(DiskPressure::Low));
     harness.change_index(&key(), &[create("a")]);
     harness.finish_background_work();
-    assert_eq!((harness.scan_index(), harness.index_rows.len()), (Err(ReplicaStatus::IndexBuilding), 0));
+    assert_eq!((harness.scan_index(), harness.stored_terms().len()), (Err(ReplicaStatus::IndexBuilding), 0));
     harness.step(Input::DiskPressure(DiskPressure::Normal));
     harness.finish_background_work();
     assert_eq!(harness.scan_index(), Ok(1));
     harness.step(Input::DiskPressure(DiskPressure::Low));
     harness.change_index(&key(), &[create("a"), PropertiesChange::DropIndex]);
     harness.finish_background_work();
-    assert!(harness.index_rows.is_empty());
+    assert!(harness.stored_terms().is_empty());
 }
 
 #[test]

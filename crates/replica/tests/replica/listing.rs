@@ -94,8 +94,14 @@ impl Harness {
         header: ReplyHeader,
         unavailable: Vec<(PartitionId, ReplicaStatus)>,
     ) {
-        let reply =
-            ListKeysReply { header, rows: Vec::new(), unavailable, through: u64::MAX, last_key: None };
+        let reply = ListKeysReply {
+            header,
+            rows: Vec::new(),
+            unavailable,
+            through: u64::MAX,
+            last_key: None,
+            roots: Vec::new(),
+        };
         self.step(Input::Message { from, id, message: PeerMessage::ListKeysReply(reply) });
     }
 

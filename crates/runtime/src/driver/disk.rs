@@ -16,7 +16,7 @@ use gramme_base::ClusterVersion;
 use gramme_object::StoredObject;
 use gramme_replica::LiveData;
 use gramme_ring::{NodeId, PartitionId};
-use gramme_step::{BatchOp, IndexRow, StoredPartition, StoredState};
+use gramme_step::{BatchOp, IndexEntry, IndexRow, StoredPartition, StoredState};
 use gramme_storage::raw::{
     CommitEvent, Hooks, Layer, OpenedStore, ReopenReason, RepairNeed, Row, RowKey, Stats, Store, WriteBatch,
 };
@@ -354,6 +354,11 @@ pub(super) fn index_row_key(IndexRow { build, row }: IndexRow) -> RowKey {
     RowKey { namespace: gramme_storage::raw::Namespace::Index, hash: build, key: row }
 }
 
+/// Returns the number in an index row, which is stored in little-endian order without trailing zeros.
+pub(super) fn index_value(row: &Row) -> u64 {
+    row.value.iter().rfold(0, |value, byte| (value << 8) | u64::from(*byte))
+}
+
 /// Converts a row of the store to an object. This validates its layers, which takes too long for a worker thread.
 pub(super) fn stored_object(row: Row) -> StoredObject {
     StoredObject::from_rows(row.value, row.layers)
@@ -376,10 +381,12 @@ fn batch_op(change: BatchOp) -> gramme_storage::raw::BatchOp {
         BatchOp::Removed { hashed_key } => {
             gramme_storage::raw::BatchOp::DeleteObject { name: row_key(&hashed_key) }
         }
-        BatchOp::IndexRow(row) => gramme_storage::raw::BatchOp::PutObject {
+        BatchOp::IndexRow(IndexEntry { row, value }) => gramme_storage::raw::BatchOp::PutObject {
             name: index_row_key(row),
             digest: gramme_storage::gramme_merkle::Digest::EMPTY,
-            value: Bytes::new(),
+            value: Bytes::copy_from_slice(
+                &value.to_le_bytes()[..size_of::<u64>() - value.leading_zeros() as usize / 8],
+            ),
             layers: Box::default(),
         },
         BatchOp::IndexRowRemoved(row) => {

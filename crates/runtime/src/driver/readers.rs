@@ -25,14 +25,14 @@ use std::time::{Duration, Instant};
 use gramme_api::{HashedKey, Namespace};
 use gramme_object::Key;
 use gramme_ring::KeyHash;
-use gramme_step::{IndexPage, IndexRead, IndexRow, Input, LoadFailed, ScanPage, ScanRange};
+use gramme_step::{IndexEntry, IndexPage, IndexRead, IndexRow, Input, LoadFailed, ScanPage, ScanRange};
 use gramme_storage::raw::{IndexRange, Range, ReadError, RowKey, Store};
 use gramme_wire::peer::Priority;
 use parking_lot::Mutex;
 use rustix::time::{ClockId, clock_gettime};
 use tokio::sync::Notify;
 
-use super::disk::{index_row_key, row_key, storage_namespace, stored_object};
+use super::disk::{index_row_key, index_value, row_key, storage_namespace, stored_object};
 
 /// The number of disk reader threads for each priority. With several threads, one slow read does not delay other reads.
 const READER_THREADS: usize = 4;
@@ -561,14 +561,16 @@ fn read_index(store: &Store, rows: IndexRead, submitted_at: Instant) -> Result<I
             let range = IndexRange { from: index_row_key(from), to: index_row_key(to), is_reversed };
             let page = store.scan_index(&range, limit, deadline).map_err(log)?;
             let to_row = |name: RowKey| IndexRow { build: name.hash, row: name.key };
-            let rows = page.rows.into_iter().map(|(name, _)| to_row(name)).collect();
+            let to_entry = |(name, row)| IndexEntry { row: to_row(name), value: index_value(&row) };
+            let rows = page.rows.into_iter().map(to_entry).collect();
             Ok(IndexPage { rows, through: page.next.map(to_row) })
         }
         IndexRead::Missing(expected) => {
             let mut rows = Vec::new();
-            for row in expected {
-                if store.get(&index_row_key(row.clone())).map_err(log)?.is_none() {
-                    rows.push(row);
+            for entry in expected {
+                let stored = store.get(&index_row_key(entry.row.clone())).map_err(log)?;
+                if stored.as_ref().map(index_value) != Some(entry.value) {
+                    rows.push(entry);
                 }
             }
             Ok(IndexPage { rows, through: None })

@@ -524,6 +524,11 @@ impl Worker {
             Effect::IndexDamaged(index) => {
                 tracing::error!(%index, "an index does not match the stored objects; building it again on this node");
             }
+            Effect::DirectoryDamaged => {
+                tracing::error!(
+                    "the key directory does not match the stored objects; building it again on this node"
+                );
+            }
             Effect::RunScripts(job) => scripts::submit(&self.shared, *job, self.queues[shard].clone()),
             Effect::Commit { shard, changes, version, sync, .. } => {
                 self.disk.commit(shard, changes, version, sync);

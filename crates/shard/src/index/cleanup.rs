@@ -44,7 +44,7 @@ impl ShardIndexes {
     }
 
     fn is_in_use(&self, number: u64) -> bool {
-        self.builds().any(|build| build.number == number)
+        self.numbers().any(|other| other == number)
     }
 
     pub(super) fn drive_cleanup(&mut self, cx: &mut StepContext) {
@@ -57,7 +57,7 @@ impl ShardIndexes {
         while self.is_in_use(from.build) {
             from = first_row(from.build + 1);
         }
-        let later = self.builds().map(|build| build.number).filter(|number| *number > from.build);
+        let later = self.numbers().filter(|number| *number > from.build);
         let end = later.min().unwrap_or(u64::MAX);
         self.cleanup = Cleanup::Reading { end, restart: None };
         self.read(
@@ -78,9 +78,10 @@ impl ShardIndexes {
             return debug_panic!("no cleanup is reading");
         };
         // After an error, the rest of the gap waits for the next cleanup.
-        let IndexPage { mut rows, through } = result.unwrap_or_default();
+        let IndexPage { rows, through } = result.unwrap_or_default();
         // A build may have started in the gap since the read did.
-        rows.retain(|row| !self.is_in_use(row.build));
+        let rows: Vec<_> =
+            rows.into_iter().map(|entry| entry.row).filter(|row| !self.is_in_use(row.build)).collect();
         cx.charge(Job::Indexes, rows.iter().map(|row| Cost::of_rows(1, row.row.len() as u64)).sum());
         if !rows.is_empty() {
             cx.stats.index_rows_written += rows.len() as u64;

@@ -1,9 +1,11 @@
-//! A shard's part of the node's secondary indexes. `docs/code-map.md` lists the rules that keep them complete.
+//! A shard's part of the node's secondary indexes and of its key directory. `docs/code-map.md` lists the rules that keep them
+//! complete.
 //!
 //! A node stores one *build* of each index: the rows for all of its objects, under a random number. The rows are ordered by
 //! term, so they belong to no partition or shard. Each shard maintains the rows of its own keys, and any shard can scan all.
 //!
 //! - This module changes the rows in the same batch as their object.
+//! - `directory.rs` defines the rows of the key directory, which is built like any index.
 //! - `pass.rs` adds the rows of the objects that are older than the build, and later checks that no row is missing.
 //! - `cleanup.rs` deletes the rows of builds that were dropped or replaced.
 //! - `serve.rs` scans a build for a query.
@@ -11,6 +13,7 @@
 //! Builds start, end and become ready for all shards at once (`replica/src/indexes.rs`).
 
 mod cleanup;
+mod directory;
 mod pass;
 mod serve;
 
@@ -24,8 +27,8 @@ use gramme_index::{Index, KeyRows, bucket_id, stored_rows};
 use gramme_object::{Key, Object};
 use gramme_ring::PartitionId;
 use gramme_step::{
-    BatchOp, BatchSeq, Demand, DurabilityLevel, Effect, IndexPage, IndexRead, IndexRow, Instant, LoadFailed,
-    MetaRecords, RecordKind, StepContext,
+    BatchOp, BatchSeq, CommitWaiter, Demand, DurabilityLevel, Effect, IndexPage, IndexRead, IndexRow,
+    Instant, KeyScan, LoadFailed, MetaRecords, RecordKind, StepContext,
 };
 use gramme_wire::peer::{BuildState, DiskPressure, IndexProgress, IndexSize, Priority, ReplicaStatus};
 
@@ -33,6 +36,9 @@ use crate::ShardContext;
 use cleanup::Cleanup;
 use pass::{Pass, Stage};
 use serve::PendingScan;
+
+pub use directory::Directory;
+pub(crate) use directory::{BucketRows, lifetime_of};
 
 /// The record of the builds' progress in each ring slice. Unlike partitions and shards, ring slices never change.
 const SLICES: RecordKind<SliceRecord> = RecordKind::new("index-slice/");
@@ -71,6 +77,8 @@ struct Slice {
 #[derive(Debug)]
 enum Reader {
     Query(PendingScan),
+    /// A listing, with the number of the directory that it reads.
+    Listing(u64, Box<KeyScan>),
     Check,
     Cleanup,
 }
@@ -79,6 +87,8 @@ enum Reader {
 #[derive(Debug)]
 pub struct ShardIndexes {
     builds: Vec<Build>,
+    /// `None` before cluster version 2, whose predecessor would not maintain it.
+    directory: Option<Directory>,
     /// The builds that cover each [`bucket_id`].
     builds_by_bucket: BTreeMap<Bytes, Vec<Build>>,
     /// Why the node's data does not count toward the quorum of some partition, if there is a reason.
@@ -106,6 +116,7 @@ impl ShardIndexes {
             |slice| (slice, Slice { record: records.remove(&slice).unwrap_or_default(), ..Slice::default() });
         Ok(Self {
             builds: Vec::new(),
+            directory: None,
             builds_by_bucket: BTreeMap::new(),
             refusal: Some(ReplicaStatus::Unverified),
             slices: (0..MAX_SHARDS).filter(is_own).map(load).collect(),
@@ -123,16 +134,28 @@ impl ShardIndexes {
         self.builds.iter()
     }
 
+    /// Returns this node's build of the key directory.
+    pub const fn directory(&self) -> Option<Directory> {
+        self.directory
+    }
+
+    /// Returns the numbers of all builds, including the directory.
+    pub fn numbers(&self) -> impl Iterator<Item = u64> {
+        self.builds().map(|build| build.number).chain(self.directory.map(|directory| directory.number))
+    }
+
     /// Replaces the builds. From now on, every write maintains their rows.
-    pub fn set_builds(&mut self, builds: &[Build]) {
+    pub fn set_builds(&mut self, builds: &[Build], directory: Option<Directory>) {
         self.builds = builds.to_vec();
+        self.directory = directory;
         self.builds_by_bucket.clear();
         for build in builds {
             for bucket in build.index.name.bucket_ids() {
                 self.builds_by_bucket.entry(bucket).or_default().push(build.clone());
             }
         }
-        let is_kept = |(number, _): &(u64, IndexSize)| builds.iter().any(|build| build.number == *number);
+        let numbers: Vec<u64> = self.numbers().collect();
+        let is_kept = |(number, _): &(u64, IndexSize)| numbers.contains(number);
         for Slice { record, .. } in self.slices.values_mut() {
             record.finished.retain(is_kept);
             if let Some(pass) = &mut record.pass {
@@ -176,13 +199,17 @@ impl ShardIndexes {
             Stage::Failed { .. } => BuildState::Stalled,
             Stage::Idle | Stage::Reading(_) => BuildState::Building,
         };
-        let size = records().filter_map(|record| record.size(build.number)).sum();
+        let size = self.size(build.number);
         IndexProgress { index: build.index.id, state, percent: percent as u8, size }
     }
 
-    /// Returns the estimated size of this shard's part of all builds.
-    pub fn total_size(&self, cx: &StepContext) -> IndexSize {
-        self.builds().map(|build| self.progress(cx, build).size).sum()
+    fn size(&self, number: u64) -> IndexSize {
+        self.slices.values().filter_map(|slice| slice.record.size(number)).sum()
+    }
+
+    /// Returns the estimated size of this shard's part of all builds, including the directory.
+    pub fn total_size(&self) -> IndexSize {
+        self.numbers().map(|number| self.size(number)).sum()
     }
 
     /// Returns the builds that cover the bucket of `key`.
@@ -199,11 +226,14 @@ impl ShardIndexes {
         (old, new): (&Object, &Object),
         changes: &mut Vec<BatchOp>,
     ) {
-        if !self.builds.is_empty()
-            && (hashed_key.namespace == Namespace::Data || planted!(IndexRemoveForHint) && new.is_empty())
-        {
+        if hashed_key.namespace != Namespace::Data && !(planted!(IndexRemoveForHint) && new.is_empty()) {
+            return;
+        }
+        let is_being_read = self.stage.record_change(hashed_key);
+        self.update_directory(hashed_key, (old, new), is_being_read, changes);
+        if !self.builds.is_empty() {
             let before = changes.len();
-            self.add_differences(hashed_key, old, new, changes);
+            self.add_differences(hashed_key, (old, new), is_being_read, changes);
             cx.stats.index_rows_written += (changes.len() - before) as u64;
         }
     }
@@ -211,15 +241,14 @@ impl ShardIndexes {
     fn add_differences(
         &mut self,
         hashed_key: &HashedKey,
-        old: &Object,
-        new: &Object,
+        (old, new): (&Object, &Object),
+        is_being_read: bool,
         changes: &mut Vec<BatchOp>,
     ) {
         let Some(builds) = self.builds_by_bucket.get(bucket_id(&hashed_key.key)) else { return };
         let Some(slice) = self.slices.get_mut(&ring_slice(hashed_key.hash)) else {
             return debug_panic!("the key belongs to another shard");
         };
-        let is_being_read = self.stage.record_change(hashed_key);
         let indexes: Vec<_> = builds.iter().map(|build| &*build.index).collect();
         let [old, new] = [old, new].map(|object| stored_rows(&indexes, &hashed_key.key, object));
         for ((build, old), new) in builds.iter().zip(old).zip(new) {
@@ -232,15 +261,30 @@ impl ShardIndexes {
             let removed = old.rows.iter().filter(|row| new.rows.binary_search(row).is_err());
             let added = new.rows.iter().filter(|row| adds_all || old.rows.binary_search(row).is_err());
             changes.extend(removed.map(stored).map(BatchOp::IndexRowRemoved));
-            changes.extend(added.map(stored).map(BatchOp::IndexRow));
-            let old = size_of(&old);
-            let new = size_of(&new);
-            if old != new {
-                for size in slice.record.sizes_covering(build.number, hashed_key) {
-                    size.adjust(new, old);
-                }
-                slice.is_changed = true;
-            }
+            changes.extend(added.map(|row| BatchOp::IndexRow(stored(row).into())));
+            slice.adjust_size(build.number, hashed_key, size_of(&new), size_of(&old));
+        }
+    }
+
+    /// Reads rows of the directory with the number `build` for a listing. The read includes the writes that are staged now,
+    /// as the Merkle tree does.
+    pub(crate) fn read_names(
+        &mut self,
+        cx: &mut StepContext,
+        build: u64,
+        rows: IndexRead,
+        scan: Box<KeyScan>,
+    ) {
+        let read = cx.next_id();
+        self.readers.insert(read, Reader::Listing(build, scan));
+        let staged = cx.barrier(DurabilityLevel::Written);
+        match cx.commits.is_durable(staged, DurabilityLevel::Written) {
+            true => cx.out.push(Effect::ReadIndex { read, rows }),
+            false => cx.commits.wait(
+                staged,
+                DurabilityLevel::Written,
+                CommitWaiter::ReadIndex(read, Box::new(rows)),
+            ),
         }
     }
 
@@ -252,7 +296,7 @@ impl ShardIndexes {
 
     /// Updates the metrics, and stores the changed sizes and the positions of checks if that is due.
     fn publish_sizes(&mut self, cx: &mut StepContext) {
-        let IndexSize { rows, bytes, skipped } = self.total_size(cx);
+        let IndexSize { rows, bytes, skipped } = self.builds().map(|build| self.size(build.number)).sum();
         cx.stats.index_rows = rows;
         cx.stats.index_bytes = bytes;
         cx.stats.index_skipped_values = skipped;
@@ -269,6 +313,16 @@ impl ShardIndexes {
 }
 
 impl Slice {
+    /// Records that the size of a key's rows in `build` has changed from `old` to `new`.
+    fn adjust_size(&mut self, build: u64, hashed_key: &HashedKey, new: IndexSize, old: IndexSize) {
+        if old != new {
+            for size in self.record.sizes_covering(build, hashed_key) {
+                size.adjust(new, old);
+            }
+            self.is_changed = true;
+        }
+    }
+
     /// Returns the row that stores the slice's record.
     fn row(&mut self, number: u8) -> BatchOp {
         // The end of a check must be stored too, or every restart would resume it.
@@ -327,7 +381,11 @@ impl ShardIndexes {
         let has_pass = self.slices.values().any(|slice| slice.record.pass.is_some());
         match has_pass || self.is_cleaning_up() {
             false => Demand::Idle,
-            true if self.builds().all(|build| build.is_ready) => Demand::Low,
+            true if self.builds().all(|build| build.is_ready)
+                && self.directory.is_none_or(|directory| directory.is_ready) =>
+            {
+                Demand::Low
+            }
             true => Demand::High,
         }
     }
@@ -359,6 +417,7 @@ impl ShardContext<'_> {
     pub fn on_index_read(&mut self, read: u64, result: Result<IndexPage, LoadFailed>) {
         match self.store.indexes.readers.remove(&read) {
             Some(Reader::Query(scan)) => return self.respond_index_scan(&scan, result),
+            Some(Reader::Listing(build, scan)) => return self.on_names_page(build, scan, result),
             Some(Reader::Check) => {
                 self.store.indexes.on_missing_rows(self.cx, &result.unwrap_or_default().rows);
             }

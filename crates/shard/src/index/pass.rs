@@ -14,11 +14,12 @@ use gramme_base::{debug_panic, planted};
 use gramme_index::stored_rows;
 use gramme_object::{Key, StoredObject};
 use gramme_step::{
-    BatchOp, Cost, DurabilityLevel, IndexRead, IndexRow, Instant, LoadFailed, ScanPage, ScanRange,
-    ScanWaiter, ShardEvent, StepContext, WriteWaiter,
+    BatchOp, Cost, DurabilityLevel, IndexEntry, IndexRead, IndexRow, Instant, LoadFailed, ScanPage,
+    ScanRange, ScanWaiter, ShardEvent, StepContext, WriteWaiter,
 };
 use gramme_wire::peer::{DiskPressure, IndexSize, Priority};
 
+use super::directory::{is_row_of, size_of_row};
 use super::{Reader, ShardIndexes, Slice, SliceRecord, size_of, slice_range};
 use crate::ShardContext;
 use crate::store::BucketFilter;
@@ -69,6 +70,13 @@ pub(super) struct Window {
     changed: BTreeSet<Key>,
 }
 
+/// The rows of one object in one build.
+struct DerivedRows {
+    build: u64,
+    size: IndexSize,
+    entries: Vec<IndexEntry>,
+}
+
 impl Stage {
     /// Records that a key changes. Returns `true` if the pass will therefore skip it.
     pub(super) fn record_change(&mut self, hashed_key: &HashedKey) -> bool {
@@ -104,7 +112,9 @@ impl ShardContext<'_> {
             Stage::Failed { .. } | Stage::Reading(_) => return,
         }
         while let Some((slice, pass)) = store.indexes.next_pass(cx) {
-            let mut filters = Vec::new();
+            let has_directory =
+                store.indexes.directory.is_some_and(|directory| pass.includes(directory.number));
+            let mut filters = Vec::from_iter(has_directory.then_some(BucketFilter::ANY));
             for build in store.indexes.builds().filter(|build| pass.includes(build.number)) {
                 let name = &build.index.name;
                 filters.extend(
@@ -139,7 +149,9 @@ impl ShardContext<'_> {
         let is_building = indexes.slices[&window.slice].record.is_building();
         match result.and_then(|page| indexes.derive_rows(cx, &window, &page)) {
             Ok((rows, through)) if is_building => {
-                cx.stats.index_rows_written += rows.len() as u64;
+                let directory = indexes.directory.map(|directory| directory.number);
+                cx.stats.index_rows_written +=
+                    rows.iter().filter(|entry| Some(entry.row.build) != directory).count() as u64;
                 indexes.advance(cx, window.slice, Some(through), rows);
             }
             Ok((rows, through)) => {
@@ -168,7 +180,7 @@ impl ShardIndexes {
 
     /// Returns the pass to continue and its slice, after starting one if necessary. Builds take precedence over checks.
     fn next_pass(&mut self, cx: &StepContext) -> Option<(u8, Pass)> {
-        let numbers: Vec<u64> = self.builds().map(|build| build.number).collect();
+        let numbers: Vec<u64> = self.numbers().collect();
         let unfinished = |slice: &Slice| -> Vec<u64> {
             numbers.iter().copied().filter(|number| !slice.record.is_finished(*number)).collect()
         };
@@ -210,7 +222,7 @@ impl ShardIndexes {
         cx: &mut StepContext,
         window: &Window,
         page: &ScanPage,
-    ) -> Result<(Vec<IndexRow>, ScanBound), LoadFailed> {
+    ) -> Result<(Vec<IndexEntry>, ScanBound), LoadFailed> {
         let Some(mut pass) = self.slices[&window.slice].record.pass.clone() else {
             debug_panic!("the pass has ended");
             return Err(LoadFailed);
@@ -222,16 +234,13 @@ impl ShardIndexes {
         for (hashed_key, stored) in &page.rows {
             read += Cost::of_rows(1, stored.len() as u64);
             let is_changed = window.changed.contains(&hashed_key.key);
-            for (build, derived) in self.rows_of(&pass, &hashed_key.key, stored)? {
-                let size = size_of(&derived);
+            for DerivedRows { build, size, entries } in self.rows_of(&pass, hashed_key, stored)? {
                 let measured = pass.builds.iter_mut().filter(|(number, _)| *number == build);
                 for (_, total) in measured {
                     total.adjust(size, IndexSize::default());
                 }
                 written += Cost::of_rows(size.rows, size.bytes);
-                rows.extend(
-                    derived.rows.into_iter().filter(|_| !is_changed).map(|row| IndexRow { build, row }),
-                );
+                rows.extend(entries.into_iter().filter(|_| !is_changed));
             }
             if written >= Cost::of_bytes(PAGE_BYTES) {
                 through = ScanBound::at(hashed_key);
@@ -247,21 +256,41 @@ impl ShardIndexes {
     fn rows_of(
         &self,
         pass: &Pass,
-        key: &Key,
+        hashed_key: &HashedKey,
         stored: &StoredObject,
-    ) -> Result<Vec<(u64, gramme_index::KeyRows)>, LoadFailed> {
+    ) -> Result<Vec<DerivedRows>, LoadFailed> {
+        let key = &hashed_key.key;
         let builds = self.builds_of(key).iter().filter(|build| pass.includes(build.number));
         let (numbers, indexes): (Vec<_>, Vec<_>) = builds.map(|build| (build.number, &*build.index)).unzip();
-        if numbers.is_empty() {
+        let directory = self.directory.filter(|directory| pass.includes(directory.number));
+        if numbers.is_empty() && directory.is_none() {
             return Ok(Vec::new());
         }
         // The scrub reports a corrupt object, and the repair starts new builds.
         let object = stored.decode().map_err(|_| LoadFailed)?;
-        Ok(numbers.into_iter().zip(stored_rows(&indexes, key, &object)).collect())
+        let terms =
+            numbers.into_iter().zip(stored_rows(&indexes, key, &object)).map(|(build, rows)| DerivedRows {
+                build,
+                size: size_of(&rows),
+                entries: rows.rows.into_iter().map(|row| IndexRow { build, row }.into()).collect(),
+            });
+        let name = directory.and_then(|directory| directory.entry(hashed_key.hash, key, &object));
+        let name = name.map(|entry| DerivedRows {
+            build: entry.row.build,
+            size: size_of_row(key),
+            entries: vec![entry],
+        });
+        Ok(terms.chain(name).collect())
     }
 
     /// Moves a slice's pass behind `through`, or to its end. A build stores the position in one batch with its `rows`.
-    fn advance(&mut self, cx: &mut StepContext, number: u8, through: Option<ScanBound>, rows: Vec<IndexRow>) {
+    fn advance(
+        &mut self,
+        cx: &mut StepContext,
+        number: u8,
+        through: Option<ScanBound>,
+        rows: Vec<IndexEntry>,
+    ) {
         let slice = self.slice_mut(number);
         let is_building = slice.record.is_building();
         let Some(pass) = slice.record.pass.take() else { return debug_panic!("the pass has ended") };
@@ -289,17 +318,19 @@ impl ShardIndexes {
     }
 
     /// Ends the check of a page, and has the builds replaced that lack a row of an unchanged key.
-    pub(super) fn on_missing_rows(&mut self, cx: &mut StepContext, missing: &[IndexRow]) {
+    pub(super) fn on_missing_rows(&mut self, cx: &mut StepContext, missing: &[IndexEntry]) {
         let Stage::Reading(window) = std::mem::replace(&mut self.stage, Stage::Idle) else {
             return debug_panic!("no pass is reading");
         };
-        for IndexRow { build, row } in missing {
-            let index = self.builds().find(|other| other.number == *build).map(|build| &build.index);
-            if index
-                .and_then(|index| index.split_row(row))
-                .is_some_and(|(_, key)| !window.changed.contains(&key))
-            {
-                cx.notify_global(ShardEvent::IndexDamaged(*build));
+        for IndexEntry { row, .. } in missing {
+            let is_damaged = match self.builds().find(|build| build.number == row.build) {
+                Some(build) => {
+                    build.index.split_row(&row.row).is_some_and(|(_, key)| !window.changed.contains(&key))
+                }
+                None => !window.changed.iter().any(|key| is_row_of(row, key)),
+            };
+            if is_damaged {
+                cx.notify_global(ShardEvent::IndexDamaged(row.build));
             }
         }
     }

@@ -91,7 +91,7 @@ impl ShardContext<'_> {
     fn send_index_rows(&mut self, reply_to: ReplyTo, result: Result<IndexPage, ReplicaStatus>) {
         let status = result.as_ref().err().copied().unwrap_or(ReplicaStatus::DoneSynced);
         let IndexPage { rows, through } = result.unwrap_or_default();
-        let rows = rows.into_iter().map(|row| row.row).collect();
+        let rows = rows.into_iter().map(|entry| entry.row.row).collect();
         let through = through.map(|row| row.row);
         let reply = ScanIndexReply { status, layout: self.cluster.map.layout().id(), rows, through };
         self.cx.respond(reply_to, PeerMessage::ScanIndexReply(reply));

@@ -260,6 +260,13 @@ impl ShardStore {
         owned.check_eligible().is_ok().then(|| owned.leaf(number).sum)
     }
 
+    /// Returns the digest of a key's Merkle leaf, if this node owns it and it is as it was at the partition's `change_count`.
+    pub(crate) fn unchanged_leaf_digest(&self, hashed_key: &HashedKey, change_count: u64) -> Option<u128> {
+        let owned = self.owned(hashed_key.partition)?;
+        let leaf = self.leaf_of(hashed_key);
+        owned.is_leaf_unchanged(leaf, Some((owned.disk_id(), change_count))).then(|| owned.leaf(leaf).sum)
+    }
+
     /// Returns a time after which no CRDT key with `hash` has changed on this node.
     pub fn unchanged_since(&self, hash: KeyHash) -> Instant {
         self.recent_changes.unchanged_since(hash)
@@ -394,6 +401,7 @@ impl ShardStore {
                     }
                     self.cache.mark_durable(hashed_key, sequence);
                 }
+                CommitWaiter::ReadIndex(read, rows) => cx.out.push(Effect::ReadIndex { read, rows: *rows }),
                 CommitWaiter::Scan(scan, rows, after, limit, priority) => {
                     cx.out.push(Effect::Scan { scan, rows, after, limit, priority });
                 }

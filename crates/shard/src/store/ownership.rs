@@ -217,8 +217,9 @@ impl ShardStore {
     /// The row's digest is unknown, so its Merkle leaf is reset after the last row is deleted. Its index rows are
     /// unknown too, and are deleted with their builds.
     fn drop_unreadable(&self, cx: &mut StepContext, hashed_key: &HashedKey) {
-        for build in self.indexes.builds_of(&hashed_key.key) {
-            cx.notify_global(ShardEvent::IndexDamaged(build.number));
+        let builds = self.indexes.builds_of(&hashed_key.key).iter().map(|build| build.number);
+        for number in builds.chain(self.indexes.directory().map(|directory| directory.number)) {
+            cx.notify_global(ShardEvent::IndexDamaged(number));
         }
         cx.commit(
             vec![BatchOp::Removed { hashed_key: hashed_key.clone() }],

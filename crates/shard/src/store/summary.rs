@@ -25,6 +25,9 @@ const BUCKET_BITS: u32 = 53;
 pub(crate) struct BucketFilter(u64);
 
 impl BucketFilter {
+    /// The filter that matches every bucket.
+    pub(crate) const ANY: Self = Self(0);
+
     /// Creates the filter for a bucket, or for the whole bucket type if `bucket` is `None`.
     pub(crate) fn new(bucket_type: &str, bucket: Option<&[u8]>) -> Self {
         // The multiplier is chosen so that no two Redis databases or built-in types share a bit.

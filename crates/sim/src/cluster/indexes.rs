@@ -485,8 +485,7 @@ impl Cluster {
             let rows = stored_rows(&[&build.index], key, &object).remove(0).rows;
             expected.extend(rows.into_iter().map(|row| IndexRow { build: build.number, row }));
         }
-        let stored: BTreeSet<_> =
-            disk.index_rows().into_iter().filter(|row| row.build == build.number).collect();
+        let stored: BTreeSet<_> = disk.index_rows(build.number).into_keys().collect();
         let row = stored.symmetric_difference(&expected).next()?;
         Some(format!(
             "node {node} {} the index row {row:?}",
@@ -510,12 +509,18 @@ impl Cluster {
         let is_member = |node: &usize| self.layout.is_member(self.id(*node));
         let members: Vec<_> = self.live_nodes().into_iter().filter(is_member).collect();
         let unfinished = |&node: &usize| {
-            let build = self.nodes[node].replica.as_ref()?.index_builds().pop();
-            let is_leaked = |row: &&IndexRow| build.as_ref().is_none_or(|build| build.number != row.build);
-            if let Some(row) = self.nodes[node].disk.index_rows().iter().find(is_leaked) {
+            let replica = self.nodes[node].replica.as_ref()?;
+            let (build, directory) = (replica.index_builds().pop(), replica.directory());
+            let numbers: Vec<u64> = build
+                .iter()
+                .map(|build| build.number)
+                .chain(directory.map(|directory| directory.number))
+                .collect();
+            if let Some(row) = self.nodes[node].disk.foreign_index_row(&numbers) {
                 Some(format!("node {node} still has {row:?}, whose build has ended"))
             } else if self.index_at(node) != self.index_at(members[0])
                 || build.is_some_and(|build| !build.is_ready)
+                || directory.is_some_and(|directory| !directory.is_ready)
             {
                 Some(format!("node {node} has not built the index"))
             } else {
@@ -572,6 +577,7 @@ impl Cluster {
     pub(super) fn compare_index_rows(&mut self) {
         for node in self.live_nodes() {
             self.assert_index_rows(node);
+            self.assert_directory(node);
         }
     }
 }

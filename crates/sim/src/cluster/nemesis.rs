@@ -332,7 +332,11 @@ impl Cluster {
 
     fn flip_bits(&mut self) {
         let node = self.victim;
-        self.nodes[node].disk.maybe_lose_index_row(&mut self.random.disk);
+        if let Some(build) =
+            self.nodes[node].replica.as_ref().and_then(|replica| replica.index_builds().pop())
+        {
+            self.nodes[node].disk.maybe_lose_index_row(build.number, &mut self.random.disk);
+        }
         let Some(key) = self.nodes[node].disk.flip_bit(&mut self.random.disk) else { return };
         self.counts.record(Fault::BitFlip);
         let key = self.keys.iter().position(|named| named.key == key);

@@ -443,7 +443,7 @@ impl Cluster {
                         "node {node} reported corruption in {partition}, which is intact"
                     )));
                 }
-                Effect::IndexDamaged(_) => self.on_index_damaged(node),
+                Effect::IndexDamaged(_) | Effect::DirectoryDamaged => self.on_index_damaged(node),
                 Effect::Fatal(reason) => self.nodes[node].fatal = Some(reason),
             }
         }
