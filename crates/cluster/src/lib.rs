@@ -65,6 +65,8 @@ pub struct NodeTotals {
 pub struct ClusterState {
     /// Statistics summed over all shards, as of the start of the last node-wide (global) step.
     pub totals: NodeTotals,
+    /// The number of node-wide tasks that have run. Nothing else changes this state.
+    pub steps: u64,
     pub map: PartitionMap,
     pub buckets: Buckets,
     pub rollback_detector: RollbackDetector,
@@ -95,6 +97,7 @@ impl ClusterState {
         let coordination = Coordination::new(map.layout().id());
         Self {
             totals,
+            steps: 0,
             map,
             buckets,
             rollback_detector,

@@ -40,6 +40,7 @@ use gramme_wire::PeerMessage;
 use gramme_wire::peer::{self, ForwardReply, LockedStep, Phase, PutOrder};
 
 use crate::dedup::{PutId, PutRequester};
+use crate::local_get::Witness;
 use crate::lock::{LOCK_LOST, drop_ticket};
 use crate::route::{Choice, Ranking};
 use crate::silence::{AwaitedPeers, SILENCE_US};
@@ -161,6 +162,14 @@ impl PendingForward {
         })
     }
 
+    /// Returns the digest with which this node's replica can confirm the value that the put reads, if it reads one.
+    fn leaf_digest(&self, local: &ShardContext<'_>) -> Option<u128> {
+        let is_useful = self.put.mutation.depends_on_value()
+            && local.cluster.map.layout().cluster_version() >= ClusterVersion::SECOND
+            && !local.store.is_staged(local.cx, &self.hashed_key);
+        is_useful.then(|| local.store.eligible_leaf_digest(self.hashed_key.hash))?
+    }
+
     fn skip(&mut self, owner: NodeId, failure: ReplicaError) {
         self.skipped.push(owner);
         self.failed.push((owner, failure));
@@ -171,6 +180,7 @@ impl Entry<PendingForward> {
     fn send(&mut self, local: &mut ShardContext<'_>, owner: NodeId, next_hop: NodeId) {
         debug_assert!(matches!(self.stage, Stage::Waiting(_)), "two owners must never have the same put");
         let timestamp_limit = self.timestamp_limit(local);
+        let leaf_digest = self.leaf_digest(local);
         let ShardContext { cx, cluster, .. } = local;
         let ttl = self.remaining_us(cx);
         let mut put = self.put.clone();
@@ -207,7 +217,8 @@ impl Entry<PendingForward> {
             let is_lost = |other: &NodeId| cluster.coordination.route(*other).path == Path::None;
             skipped.extend(owners.filter(is_lost).filter(|other| ![owner, cx.local_id()].contains(other)));
         }
-        let forward = peer::Forward { header, origin, boot, request, timestamp, owner, skipped, put };
+        let forward =
+            peer::Forward { header, origin, boot, request, timestamp, owner, skipped, put, leaf_digest };
         cx.send(next_hop, self.id(), ttl, PeerMessage::Forward(Box::new(forward)));
     }
 }
@@ -494,7 +505,7 @@ impl Coordinator {
 
     fn coordinate_as_fallback(&mut self, local: &mut ShardContext<'_>, id: RequestId) {
         if let Some((put_id, hashed_key, put)) = self.take_back(local.cx, id) {
-            self.start_put(local, put_id, hashed_key, put);
+            self.start_put(local, put_id, hashed_key, put, None);
         }
     }
 
@@ -504,7 +515,7 @@ impl Coordinator {
         match self.check_can_coordinate(local, &forward.hashed_key, &forward.put) {
             Ok(()) => {
                 if let Some((put_id, hashed_key, put)) = self.take_back(local.cx, id) {
-                    self.start_or_queue_put(local, put_id, hashed_key, put);
+                    self.start_or_queue_put(local, put_id, hashed_key, put, None);
                 }
             }
             Err(PutError::Overloaded) if forward.ranking(local).is_routed => {
@@ -541,7 +552,8 @@ impl Coordinator {
         id: RequestId,
         forward: peer::Forward,
     ) {
-        let peer::Forward { header, origin, boot, request, timestamp, owner, skipped, put } = forward;
+        let peer::Forward { header, origin, boot, request, timestamp, owner, skipped, put, leaf_digest } =
+            forward;
         observe(local, &put.key, timestamp);
         let hashed_key = local.cluster.map.hash_key(put.key.clone());
         let requester = PutRequester::Peer(from, id, put.key.clone());
@@ -560,7 +572,12 @@ impl Coordinator {
         if header.epoch < local.cluster.map.epoch(header.partition) {
             local.cx.notify_global(ShardEvent::SendLayout(from));
         }
-        self.accept_forward(local, put_id, hashed_key, put, &skipped);
+        // The digest is older than the put's start, so it may lack the last write of the key's previous coordinator.
+        let is_current = header.epoch == local.cluster.map.epoch(hashed_key.partition)
+            && local.cx.now.monotonic >= self.routes_are_new_until;
+        let witness =
+            leaf_digest.filter(|_| is_current).map(|leaf_digest| Witness { node: from, leaf_digest });
+        self.accept_forward(local, put_id, hashed_key, put, &skipped, witness);
     }
 
     /// Coordinates a put that another node has forwarded after it `skipped` some owners, or rejects it.
@@ -571,6 +588,7 @@ impl Coordinator {
         hashed_key: HashedKey,
         mut put: peer::Put,
         skipped: &[NodeId],
+        witness: Option<Witness>,
     ) {
         if self.has_lost_lock(local, &put, skipped)
             && let Err(error) = drop_ticket(&mut put)
@@ -582,7 +600,7 @@ impl Coordinator {
             return self.complete(local.cx, put_id, Err(not_coordinator(local.cx.local_id())));
         }
         match self.check_can_coordinate(local, &hashed_key, &put) {
-            Ok(()) => self.start_or_queue_put(local, put_id, hashed_key, put),
+            Ok(()) => self.start_or_queue_put(local, put_id, hashed_key, put, witness),
             Err(error) => self.complete(local.cx, put_id, Err(error)),
         }
     }

@@ -28,7 +28,7 @@ use smallvec::SmallVec;
 
 use crate::Coordinator;
 use crate::fallback::{assign_fallback, assign_fallbacks_for_unreachable, max_fallbacks};
-use crate::local_get::LocalReader;
+use crate::local_get::{LocalReader, PutReader};
 use crate::put::{CurrentValue, PutEvent, Reader};
 use crate::range::{RangeEvent, ReplicaRows, rows_bytes};
 use crate::read_order::ReadOrder;
@@ -105,6 +105,7 @@ pub(crate) struct CheckedGet {
     /// Whether the get asks for one of several replicas, and therefore does not wait for another node as the coordinator.
     pub(crate) prefers_any_replica: bool,
     pub(crate) order: ReadOrder,
+    pub(crate) needs_context: bool,
     r: QuorumSpec,
     pr: u8,
     zones: u8,
@@ -319,16 +320,17 @@ impl Coordinator {
         }
     }
 
-    /// Starts the read of a put that needs no proof that other owners have stored the result, and can therefore use a local get.
+    /// Starts the read of a put as a local get.
     pub(crate) fn confirm_for_put(
         &mut self,
         local: &mut ShardContext<'_>,
-        put: RequestId,
+        reader: PutReader,
         key: Key,
         options: &GetOptions,
     ) {
+        let put = reader.put;
         match self.check_get(local, key, options, true) {
-            Ok(get) => self.start_local_get(local, LocalReader::Put(put), get),
+            Ok(get) => self.start_local_get(local, LocalReader::Put(reader), get),
             Err(error) => self.on_put(local, put, PutEvent::ReadCompleted(Err(error))),
         }
     }
@@ -344,11 +346,11 @@ impl Coordinator {
             self.start_strict_get(local, request_id, request);
             return None;
         }
-        let ClientGet { key, options, projection, ticket } = request;
+        let ClientGet { key, options, projection, ticket, needs_context } = request;
         match self.check_get(local, key, &options, ticket.is_some()) {
             Ok(get) => {
                 local.cx.stats.gets_coordinated += 1;
-                Some(CheckedGet { projection, ..get })
+                Some(CheckedGet { projection, needs_context, ..get })
             }
             Err(error) => {
                 local.cx.reply(request_id, Response::Get(Err(error)));
@@ -756,6 +758,7 @@ impl Coordinator {
             ordering,
             prefers_any_replica: replies == 1 && cluster.map.replication_factor() > 1,
             order: ReadOrder::Unordered,
+            needs_context: true,
             r,
             pr,
             zones: options.zones,

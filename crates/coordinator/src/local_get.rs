@@ -9,17 +9,19 @@
 //! arrived, because a write may have been acknowledged in between. Only one request per peer is in flight, so the
 //! batches grow with the load.
 //!
-//! The peer's digest includes writes that it has not synced, so it proves no durable copy. A put that may change nothing needs that
-//! proof. The others, such as increments, use a local get for their read.
+//! A put reads its key in the same way. If it may change nothing, it also needs proof of a durable copy, so the peer must have no
+//! staged write to the key. The node that has forwarded a put is often an owner, and sends its digest along. If that is equal, the put
+//! needs no request.
 //!
 //! Anything unusual turns the get into an ordinary one (`get.rs`): different digests, a staged write, a purged CRDT
 //! value, a read error, a late reply, or a change of the layout or of the local replica's eligibility.
 
 use std::collections::BTreeMap;
 
+use bytes::Bytes;
 use gramme_api::{GetResult, Response};
-use gramme_base::{debug_panic, planted};
-use gramme_object::{Object, ReadObject};
+use gramme_base::planted;
+use gramme_object::{Key, Object, ReadObject};
 use gramme_ring::NodeId;
 use gramme_shard::ShardContext;
 use gramme_step::{ClientRequestId, Effect, Instant, LoadFailed, RequestId};
@@ -39,86 +41,138 @@ const REQUEST_TTL_US: u64 = 5_000_000;
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum LocalReader {
     Client(ClientRequestId),
-    Put(RequestId),
+    Put(PutReader),
+}
+
+/// A put that reads its key.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct PutReader {
+    pub(crate) put: RequestId,
+    /// Whether the put may change nothing, and then relies on the copies that its read has found.
+    pub(crate) needs_durability: bool,
+    pub(crate) witness: Option<Witness>,
+}
+
+/// The node that has forwarded a put, with the digest that the key's Merkle leaf had there. The key was durable.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Witness {
+    pub(crate) node: NodeId,
+    pub(crate) leaf_digest: u128,
 }
 
 impl From<LocalReader> for GetRequester {
     fn from(reader: LocalReader) -> Self {
         match reader {
             LocalReader::Client(request_id) => Self::Client(request_id),
-            LocalReader::Put(put) => Self::PendingPut(put),
+            LocalReader::Put(reader) => Self::PendingPut(reader.put),
         }
     }
 }
 
-/// The other owner's part in a local get.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Confirmation {
+/// The reason that the local state of a key is that of a quorum.
+#[derive(Clone, Copy, Debug)]
+enum Proof {
     /// The local replica is a quorum.
-    NotNeeded,
-    Awaited(NodeId),
-    /// The digest of the key's Merkle leaf on the other owner.
-    Received(u128),
-}
-
-/// The durable state of a key, with the digest that its Merkle leaf had at the same instant.
-#[derive(Debug)]
-struct Snapshot {
-    object: ReadObject,
-    leaf_digest: u128,
-    unchanged_since: Instant,
+    Alone,
+    /// Another owner has the same state, but may not have synced it.
+    Confirmed,
+    /// Another owner has stored the same state durably.
+    Durable,
 }
 
 #[derive(Debug)]
 struct LocalGet {
     reader: LocalReader,
     get: CheckedGet,
-    /// The local replica's state, or `None` while it is being loaded.
-    snapshot: Option<Snapshot>,
-    confirmation: Confirmation,
+    /// The owner that must confirm the result, if the quorum needs one.
+    peer: Option<NodeId>,
     hedge: Hedge,
-    memory: MemoryPermit,
 }
 
-/// A request for digests that has not been answered completely.
+/// A get with the durable state of its key, and the digest that its Merkle leaf had at the same instant.
 #[derive(Debug)]
-struct RoundTrip {
-    id: RequestId,
-    /// The get that needs each of the requested digests, until that digest arrives.
-    gets: Vec<Option<RequestId>>,
+struct Snapshot {
+    local_get: LocalGet,
+    object: ReadObject,
+    leaf_digest: u128,
+    unchanged_since: Instant,
+    _memory: MemoryPermit,
 }
+
+impl LocalGet {
+    const fn needs_durability(&self) -> bool {
+        matches!(self.reader, LocalReader::Put(PutReader { needs_durability: true, .. }))
+    }
+
+    const fn hash(&self) -> u64 {
+        self.get.hashed_key.hash.0
+    }
+}
+
+impl Snapshot {
+    fn matches(&self, leaf_digest: u128) -> bool {
+        leaf_digest == self.leaf_digest || planted!(ConfirmAny)
+    }
+}
+
+/// The gets that wait for a peer, each in the place that its digest has in the request. A get leaves its place when it ends.
+type Batch = Vec<Option<Box<Snapshot>>>;
 
 /// The gets that one peer has to confirm.
 #[derive(Debug, Default)]
 struct Queue {
-    in_flight: Option<RoundTrip>,
-    /// The gets that arrived after the request in flight was sent, each with the hash of its key.
-    waiting: Vec<(u64, RequestId)>,
+    /// The ID and the gets of a request that has not been answered completely.
+    in_flight: Option<(RequestId, Batch)>,
+    /// The gets that arrived after that request was sent.
+    waiting: Batch,
 }
 
-/// The gets that one shard serves from its own replicas. A queue may name gets that have ended.
+impl Queue {
+    fn places(&mut self) -> impl Iterator<Item = &mut Option<Box<Snapshot>>> {
+        self.in_flight.iter_mut().flat_map(|(_, batch)| batch).chain(&mut self.waiting)
+    }
+}
+
+/// The gets that one shard serves from its own replicas.
 #[derive(Debug, Default)]
 pub(crate) struct LocalGets {
-    gets: BTreeMap<RequestId, Box<LocalGet>>,
+    loading: BTreeMap<RequestId, Box<LocalGet>>,
     queues: BTreeMap<NodeId, Queue>,
+    /// The number of gets in `queues`.
+    queued: usize,
 }
 
 impl LocalGets {
     pub(crate) fn len(&self) -> usize {
-        self.gets.len()
+        self.loading.len() + self.queued
     }
 
+    /// Returns `true` if `id` is a get whose key is being loaded.
     pub(crate) fn contains(&self, id: RequestId) -> bool {
-        self.gets.contains_key(&id)
+        self.loading.contains_key(&id)
     }
 
     /// Returns `true` if `id` is a request for digests that is in flight.
     pub(crate) fn contains_round_trip(&self, id: RequestId) -> bool {
-        self.queues
-            .values()
-            .filter_map(|queue| queue.in_flight.as_ref())
-            .any(|round_trip| round_trip.id == id)
+        self.queues.values().filter_map(|queue| queue.in_flight.as_ref()).any(|(other, _)| *other == id)
     }
+
+    /// Removes the gets that wait for `peer`, and forgets the request in flight.
+    fn take_queue(&mut self, peer: NodeId) -> Vec<LocalGet> {
+        let mut queue = self.queues.remove(&peer).unwrap_or_default();
+        let gets: Vec<_> =
+            queue.places().filter_map(Option::take).map(|snapshot| snapshot.local_get).collect();
+        self.queued -= gets.len();
+        gets
+    }
+}
+
+/// Returns the keys of those gets in `batch` that are `selected`, each in its place.
+fn keys_of(batch: &Batch, selected: impl Fn(&LocalGet) -> bool) -> Vec<Option<Key>> {
+    let gets = || batch.iter().flatten().map(|snapshot| &snapshot.local_get);
+    let unneeded = gets().rev().take_while(|local_get| !selected(local_get)).count();
+    let key = |local_get: &LocalGet| selected(local_get).then(|| local_get.get.hashed_key.key.clone());
+    gets().take(batch.len() - unneeded).map(key).collect()
 }
 
 impl Coordinator {
@@ -126,90 +180,110 @@ impl Coordinator {
     pub(crate) fn start_local_get(
         &mut self,
         local: &mut ShardContext<'_>,
-        reader: LocalReader,
+        mut reader: LocalReader,
         get: CheckedGet,
     ) {
-        let route = get
-            .plain_quorum(local.cluster)
-            .filter(|_| !local.store.is_staged(local.cx, &get.hashed_key) || planted!(ConfirmStaged))
-            .and_then(|quorum| self.read_router.route_locally(local, &get, &quorum));
-        let Some((peer, hedge)) = route else {
+        let quorum = get.plain_quorum(local.cluster);
+        let route = quorum.as_ref().and_then(|quorum| self.read_router.route_locally(local, &get, quorum));
+        let (Some(quorum), Some((peer, hedge))) = (quorum, route) else {
             return self.start_quorum_get(local, reader.into(), get);
         };
-        let id = local.cx.next_request_id();
-        local.store.load_for_request(local.cx, &get.hashed_key, id);
-        if let Some(peer) = peer {
-            let queue = self.local_gets.queues.entry(peer).or_default();
-            if queue.in_flight.is_none() && queue.waiting.is_empty() {
-                local.cx.out.push(Effect::Flush);
+        let packed = match &mut reader {
+            LocalReader::Client(_) => local.store.read_packed(local.cx, &get.hashed_key),
+            // The put needs the key again, so it stays decoded.
+            LocalReader::Put(PutReader { witness, .. }) => {
+                witness.take_if(|witness| {
+                    !quorum.owners.contains(&witness.node) || witness.node == local.cx.local_id()
+                });
+                None
             }
-            queue.waiting.push((get.hashed_key.hash.0, id));
-        }
-        let confirmation = peer.map_or(Confirmation::NotNeeded, Confirmation::Awaited);
-        let memory = self.memory.acquire(0);
-        let local_get = LocalGet { reader, get, snapshot: None, confirmation, hedge, memory };
-        self.local_gets.gets.insert(id, Box::new(local_get));
-    }
-
-    /// Requests the digests for the waiting gets from each peer that has no request in flight.
-    pub fn request_digests(&mut self, local: &mut ShardContext<'_>) {
-        let queues = self.local_gets.queues.iter_mut();
-        for (peer, queue) in
-            queues.filter(|(_, queue)| queue.in_flight.is_none() && !queue.waiting.is_empty())
-        {
-            // Each of the peer's shards then answers one part of the list.
-            queue.waiting.sort_unstable();
-            let ordered_key = |(_, id): &(u64, RequestId)| {
-                let get = &self.local_gets.gets.get(id)?.get;
-                (get.order.coordinator() == Some(*peer)).then(|| get.hashed_key.key.clone())
-            };
-            let mut ordered_keys: Vec<_> = queue.waiting.iter().map(ordered_key).collect();
-            while ordered_keys.pop_if(|key| key.is_none()).is_some() {}
-            let (hashes, gets) = queue.waiting.drain(..).map(|(hash, id)| (hash, Some(id))).unzip();
+        };
+        if let Some(object) = packed {
+            self.take_snapshot(local, LocalGet { reader, get, peer, hedge }, object);
+        } else if local.store.is_staged(local.cx, &get.hashed_key) && !planted!(ConfirmStaged) {
+            self.start_quorum_get(local, reader.into(), get);
+        } else {
             let id = local.cx.next_request_id();
-            let layout = local.cluster.map.layout().id();
-            queue.in_flight = Some(RoundTrip { id, gets });
-            let request = ReadDigests { layout, offset: 0, hashes, ordered_keys };
-            local.cx.send(*peer, id, REQUEST_TTL_US, PeerMessage::ReadDigests(request));
+            local.store.load_for_request(local.cx, &get.hashed_key, id);
+            self.local_gets.loading.insert(id, Box::new(LocalGet { reader, get, peer, hedge }));
         }
     }
 
-    /// Takes the snapshot of a local get whose key has been loaded.
+    /// Continues a local get whose key has been loaded.
     pub(crate) fn on_local_get_loaded(
         &mut self,
         local: &mut ShardContext<'_>,
         id: RequestId,
         result: Result<(), LoadFailed>,
     ) {
-        let local_id = local.cx.local_id();
-        let is_busy = |get: &CheckedGet| {
-            get.order.coordinator() == Some(local_id) && self.is_busy(local, local_id, &get.hashed_key)
-        };
-        if self.local_gets.gets.get(&id).is_some_and(|local_get| is_busy(&local_get.get)) {
-            return self.convert_local_get(local, id);
+        let Some(mut local_get) = self.local_gets.loading.remove(&id) else { return };
+        local_get.hedge.restart(local.cx.now.monotonic);
+        let cached = result.ok().and_then(|()| local.store.cached(&local_get.get.hashed_key));
+        match cached.filter(|cached| !cached.is_staged(local.cx) || planted!(ConfirmStaged)) {
+            Some(cached) => self.take_snapshot(local, *local_get, Object::clone(&cached.object)),
+            None => self.convert(local, *local_get),
         }
-        let Some(local_get) = self.local_gets.gets.get_mut(&id) else {
-            return debug_panic!("the get has ended");
-        };
-        let ShardContext { cx, store, .. } = local;
-        let hashed_key = &local_get.get.hashed_key;
-        let cached = result.ok().and_then(|()| store.cached(hashed_key)).filter(|cached| {
-            (!cached.is_staged(cx) || planted!(ConfirmStaged))
-                && !cached.object.is_restorable(&hashed_key.key)
-                && local_get.get.is_satisfied_by(&cached.object)
-        });
-        let Some((cached, leaf_digest)) = cached.zip(store.eligible_leaf_digest(hashed_key.hash)) else {
-            return self.convert_local_get(local, id);
+    }
+
+    /// Continues a get with `object`, the durable state of its key: finishes it, or has its peer confirm it.
+    fn take_snapshot(&mut self, local: &mut ShardContext<'_>, local_get: LocalGet, object: Object) {
+        let LocalGet { reader, ref get, peer, .. } = local_get;
+        let hashed_key = &get.hashed_key;
+        let local_id = local.cx.local_id();
+        let is_busy = get.order.coordinator() == Some(local_id) && self.is_busy(local, local_id, hashed_key);
+        let is_usable = !is_busy && !object.is_restorable(&hashed_key.key) && get.is_satisfied_by(&object);
+        let Some(leaf_digest) = local.store.eligible_leaf_digest(hashed_key.hash).filter(|_| is_usable)
+        else {
+            return self.convert(local, local_get);
         };
         // A read of a few members must not hold the whole collection while it waits.
-        let object = Object::clone(&cached.object).project(local_get.get.projection.as_ref());
-        if !local_get.memory.try_grow(object.size(), cx.limits.in_flight_bytes) {
-            return self.convert_local_get(local, id);
+        let object = object.project(get.projection.as_ref());
+        let mut memory = self.memory.acquire(0);
+        if !memory.try_grow(object.size(), local.cx.limits.in_flight_bytes) {
+            return self.convert(local, local_get);
         }
-        local_get.snapshot =
-            Some(Snapshot { object, leaf_digest, unchanged_since: store.unchanged_since(hashed_key.hash) });
-        if !matches!(local_get.confirmation, Confirmation::Awaited(_)) {
-            self.finish_local_get(local, id);
+        let unchanged_since = local.store.unchanged_since(hashed_key.hash);
+        let snapshot =
+            Box::new(Snapshot { local_get, object, leaf_digest, unchanged_since, _memory: memory });
+        match (peer, reader) {
+            (None, _) => self.finish_local_get(local, *snapshot, Proof::Alone),
+            (_, LocalReader::Put(PutReader { witness: Some(witness), .. }))
+                if snapshot.matches(witness.leaf_digest) =>
+            {
+                self.finish_local_get(local, *snapshot, Proof::Durable);
+            }
+            (Some(peer), _) => {
+                let queue = self.local_gets.queues.entry(peer).or_default();
+                if queue.in_flight.is_none() && queue.waiting.is_empty() {
+                    local.cx.out.push(Effect::Flush);
+                }
+                queue.waiting.push(Some(snapshot));
+                self.local_gets.queued += 1;
+            }
+        }
+    }
+
+    /// Requests the digests for the waiting gets from each peer that has no request in flight.
+    pub fn request_digests(&mut self, local: &mut ShardContext<'_>) {
+        for (peer, queue) in self.local_gets.queues.iter_mut().filter(|(_, queue)| queue.in_flight.is_none())
+        {
+            queue.waiting.retain(Option::is_some);
+            if queue.waiting.is_empty() {
+                continue;
+            }
+            let mut batch = std::mem::take(&mut queue.waiting);
+            // Each of the peer's shards then answers one part of the list.
+            batch.sort_by_key(|place| place.as_ref().map(|snapshot| snapshot.local_get.hash()));
+            let request = ReadDigests {
+                layout: local.cluster.map.layout().id(),
+                offset: 0,
+                hashes: batch.iter().flatten().map(|snapshot| snapshot.local_get.hash()).collect(),
+                ordered_keys: keys_of(&batch, |local_get| local_get.get.order.coordinator() == Some(*peer)),
+                durable_keys: keys_of(&batch, LocalGet::needs_durability),
+            };
+            let id = local.cx.next_request_id();
+            queue.in_flight = Some((id, batch));
+            local.cx.send(*peer, id, REQUEST_TTL_US, PeerMessage::ReadDigests(request));
         }
     }
 
@@ -223,82 +297,66 @@ impl Coordinator {
     ) {
         self.read_router.on_digests_reply(local.cx.now.monotonic, from);
         let Some(queue) = self.local_gets.queues.get_mut(&from) else { return };
-        let Some(mut round_trip) = queue.in_flight.take_if(|round_trip| round_trip.id == id) else { return };
-        let mut waiting = if planted!(ConfirmEarly) { queue.waiting.clone() } else { Vec::new() };
-        for (get, digest) in round_trip.gets.iter_mut().skip(reply.offset as usize).zip(&reply.digests) {
-            let Some(get) = get.take() else { continue };
-            if planted!(ConfirmEarly) {
-                let hash = self.local_gets.gets.get(&get).map(|get| get.get.hashed_key.hash.0);
-                for (_, later) in waiting.extract_if(.., |(other, _)| Some(*other) == hash) {
-                    self.on_digest(local, later, *digest);
-                }
+        let Some((_, batch)) = queue.in_flight.as_mut().filter(|(other, _)| *other == id) else { return };
+        let places = batch.iter_mut().skip(reply.offset as usize).zip(&reply.digests);
+        let mut answered: Vec<_> =
+            places.filter_map(|(place, digest)| Some((place.take()?, *digest))).collect();
+        queue.in_flight.take_if(|(_, batch)| batch.iter().all(Option::is_none));
+        if planted!(ConfirmEarly) {
+            for place in &mut queue.waiting {
+                let hash = place.as_ref().map(|snapshot| snapshot.local_get.hash());
+                let digest = answered
+                    .iter()
+                    .find(|(earlier, _)| Some(earlier.local_get.hash()) == hash)
+                    .map(|(_, digest)| *digest);
+                answered.extend(digest.and_then(|digest| Some((place.take()?, digest))));
             }
-            self.on_digest(local, get, *digest);
         }
-        if round_trip.gets.iter().any(Option::is_some) {
-            self.local_gets.queues.entry(from).or_default().in_flight = Some(round_trip);
-            return;
+        self.local_gets.queued -= answered.len();
+        for (snapshot, digest) in answered {
+            if !digest.is_some_and(|digest| snapshot.matches(digest)) {
+                self.convert(local, snapshot.local_get);
+            } else if snapshot.local_get.needs_durability() {
+                self.finish_local_get(local, *snapshot, Proof::Durable);
+            } else {
+                self.finish_local_get(local, *snapshot, Proof::Confirmed);
+            }
         }
         self.request_digests(local);
     }
 
-    fn on_digest(&mut self, local: &mut ShardContext<'_>, id: RequestId, digest: Option<u128>) {
-        let Some(local_get) = self.local_gets.gets.get_mut(&id) else { return };
-        let Some(digest) = digest else { return self.convert_local_get(local, id) };
-        local_get.confirmation = Confirmation::Received(digest);
-        if local_get.snapshot.is_some() {
-            self.finish_local_get(local, id);
-        }
-    }
-
-    /// Responds to a local get that has its snapshot and needs no further reply, unless the replicas may differ.
-    fn finish_local_get(&mut self, local: &mut ShardContext<'_>, id: RequestId) {
-        let Some(LocalGet { reader, get, snapshot: Some(snapshot), confirmation, .. }) =
-            self.local_gets.gets.remove(&id).map(|local_get| *local_get)
-        else {
-            return debug_panic!("the get has no snapshot");
-        };
-        let owners = match confirmation {
-            Confirmation::NotNeeded => 1,
-            Confirmation::Received(digest) if digest == snapshot.leaf_digest || planted!(ConfirmAny) => 2,
-            Confirmation::Received(_) | Confirmation::Awaited(_) => {
-                return self.start_unconfirmed_get(local, reader, get);
-            }
-        };
+    fn finish_local_get(&mut self, local: &mut ShardContext<'_>, snapshot: Snapshot, proof: Proof) {
+        let Snapshot { local_get: LocalGet { reader, get, .. }, object, unchanged_since, .. } = snapshot;
         self.read_router.on_local_get_served();
-        let (request_id, object) = match (reader, snapshot.object) {
-            (LocalReader::Client(request_id), object) => (request_id, object),
-            (LocalReader::Put(put), object) => {
-                return self.on_put(
-                    local,
-                    put,
-                    PutEvent::ReadCompleted(whole(object).map(CurrentValue::confirmed)),
-                );
+        let request_id = match reader {
+            LocalReader::Client(request_id) => request_id,
+            LocalReader::Put(PutReader { put, .. }) => {
+                let copies = if matches!(proof, Proof::Durable) { 2 } else { 1 };
+                let current = whole(object).map(|object| CurrentValue::confirmed(object, copies));
+                return self.on_put(local, put, PutEvent::ReadCompleted(current));
             }
         };
         local.cx.stats.record_siblings(object.sibling_count());
-        let age_us = get.order.age_us(local.cx.now.monotonic);
-        let found = local.get_result(&get.hashed_key.key, object, get.allow_mult, owners, age_us);
-        let found = found
-            .map(|found| GetResult { validity: get.order.validity(Some(snapshot.unchanged_since)), ..found });
+        let key = &get.hashed_key.key;
+        let found = local.visible(key, object, get.allow_mult, get.order.age_us(local.cx.now.monotonic)).map(
+            |object| GetResult {
+                context: if get.needs_context {
+                    local.cx.config.signing_keys.sign(key, object.context())
+                } else {
+                    Bytes::new()
+                },
+                object,
+                owners: if matches!(proof, Proof::Alone) { 1 } else { 2 },
+                validity: get.order.validity(Some(unchanged_since)),
+            },
+        );
         local.cx.stats.gets_served_locally += 1;
         local.cx.stats.gets_failed += u64::from(found.is_err());
         local.cx.reply(request_id, Response::Get(found));
     }
 
-    /// Starts a local get again as an ordinary get, unless it has ended.
-    fn convert_local_get(&mut self, local: &mut ShardContext<'_>, id: RequestId) {
-        if let Some(LocalGet { reader, get, .. }) = self.local_gets.gets.remove(&id).map(|get| *get) {
-            self.start_unconfirmed_get(local, reader, get);
-        }
-    }
-
-    fn start_unconfirmed_get(
-        &mut self,
-        local: &mut ShardContext<'_>,
-        reader: LocalReader,
-        mut get: CheckedGet,
-    ) {
+    /// Starts a local get again as an ordinary get.
+    fn convert(&mut self, local: &mut ShardContext<'_>, LocalGet { reader, mut get, .. }: LocalGet) {
         local.cx.stats.gets_unconfirmed += u64::from(matches!(reader, LocalReader::Client(_)));
         self.read_router.on_local_get_unconfirmed();
         // The partition may have been split.
@@ -308,24 +366,29 @@ impl Coordinator {
 
     /// Converts all local gets, because the owners or the local replica's eligibility may have changed.
     pub(crate) fn convert_local_gets(&mut self, local: &mut ShardContext<'_>) {
-        for local_get in std::mem::take(&mut self.local_gets).gets.into_values() {
-            self.start_unconfirmed_get(local, local_get.reader, local_get.get);
+        let LocalGets { loading, mut queues, .. } = std::mem::take(&mut self.local_gets);
+        let queued = queues.values_mut().flat_map(Queue::places).filter_map(Option::take);
+        for local_get in
+            queued.map(|snapshot| snapshot.local_get).chain(loading.into_values().map(|boxed| *boxed))
+        {
+            self.convert(local, local_get);
         }
     }
 
-    /// Converts the local gets that are waiting for `peer`, which has failed.
+    /// Converts the local gets that need `peer`, which has failed.
     pub(crate) fn convert_gets_awaiting(&mut self, local: &mut ShardContext<'_>, peer: NodeId) {
-        let Queue { in_flight, waiting } = self.local_gets.queues.remove(&peer).unwrap_or_default();
-        let sent = in_flight.into_iter().flat_map(|round_trip| round_trip.gets).flatten();
-        for id in sent.chain(waiting.into_iter().map(|(_, id)| id)) {
-            self.convert_local_get(local, id);
+        let mut gets = self.local_gets.take_queue(peer);
+        let loading = self.local_gets.loading.extract_if(.., |_, local_get| local_get.peer == Some(peer));
+        gets.extend(loading.map(|(_, boxed)| *boxed));
+        for local_get in gets {
+            self.convert(local, local_get);
         }
     }
 
     /// Handles the failure of the request for digests `id`, if it was sent to `peer`.
     pub(crate) fn on_digests_failure(&mut self, local: &mut ShardContext<'_>, id: RequestId, peer: NodeId) {
         let in_flight = self.local_gets.queues.get(&peer).and_then(|queue| queue.in_flight.as_ref());
-        if in_flight.is_some_and(|round_trip| round_trip.id == id) {
+        if in_flight.is_some_and(|(other, _)| *other == id) {
             self.read_router.avoid(peer);
             self.convert_gets_awaiting(local, peer);
         }
@@ -333,25 +396,28 @@ impl Coordinator {
 
     /// Converts the local gets that are late, as far as the budget for hedging allows.
     pub(crate) fn hedge_local_gets(&mut self, local: &mut ShardContext<'_>) {
-        let mut late = Vec::new();
-        for (id, local_get) in &self.local_gets.gets {
-            let loading = local_get.snapshot.is_none().then(|| local.cx.local_id());
-            let peer =
-                if let Confirmation::Awaited(peer) = local_get.confirmation { Some(peer) } else { None };
-            if self.read_router.should_hedge(local.cx, local_get.hedge, loading.into_iter().chain(peer)) {
-                late.push(*id);
+        let Self { local_gets: LocalGets { loading, queues, queued }, read_router, .. } = self;
+        let local_id = local.cx.local_id();
+        let mut is_late = |local_get: &LocalGet, awaited| {
+            read_router.should_hedge(local.cx, local_get.hedge, std::iter::once(awaited))
+        };
+        let mut late: Vec<_> = loading
+            .extract_if(.., |_, local_get| is_late(local_get, local_id))
+            .map(|(_, boxed)| *boxed)
+            .collect();
+        for (peer, queue) in queues {
+            for snapshot in queue
+                .places()
+                .filter_map(|place| place.take_if(|snapshot| is_late(&snapshot.local_get, *peer)))
+            {
+                *queued -= 1;
+                late.push(snapshot.local_get);
             }
+            // A request that no get needs anymore may have been lost, and must not delay the next one.
+            queue.in_flight.take_if(|(_, batch)| batch.iter().all(Option::is_none));
         }
-        for id in late {
-            self.convert_local_get(local, id);
-        }
-        // A request that no get needs anymore may have been lost, and must not delay the next one.
-        let LocalGets { gets, queues } = &mut self.local_gets;
-        for queue in queues.values_mut() {
-            queue
-                .in_flight
-                .take_if(|round_trip| !round_trip.gets.iter().flatten().any(|id| gets.contains_key(id)));
-            queue.waiting.retain(|(_, id)| gets.contains_key(id));
+        for local_get in late {
+            self.convert(local, local_get);
         }
         self.request_digests(local);
     }

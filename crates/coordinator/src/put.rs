@@ -29,7 +29,7 @@ mod script;
 use std::sync::Arc;
 
 use gramme_api::{BucketDurability, BucketProperties, ClientPut, CommandOrdering, HashedKey, Response};
-use gramme_base::{Codec, debug_panic, planted};
+use gramme_base::{ClusterVersion, Codec, debug_panic, planted};
 use gramme_cluster::{ClusterState, PartitionMap, QuorumSpec};
 use gramme_object::{
     CrdtOutcome, Freshness, Mutation, MutationError, MutationResult, Object, OutgoingObject, Replies,
@@ -62,6 +62,7 @@ use crate::dedup::{DedupResult, DedupWindow, PutId, PutRequester};
 use crate::fallback::{assign_fallback, assign_fallbacks_for_unreachable, max_fallbacks};
 use crate::forward::not_coordinator;
 use crate::get::GetRequester;
+use crate::local_get::{PutReader, Witness};
 use crate::lock::{LOCK_LOST, PrivateCopy, drop_ticket};
 use crate::route::{Choice, Ranking};
 use crate::strict::{check_can_propose, is_strict_read};
@@ -584,7 +585,7 @@ impl Coordinator {
             return self.start_forward(local, put_id, hashed_key, put, None);
         }
         match self.check_can_coordinate(local, &hashed_key, &put) {
-            Ok(()) => self.start_or_queue_put(local, put_id, hashed_key, put),
+            Ok(()) => self.start_or_queue_put(local, put_id, hashed_key, put, None),
             Err(error) => self.start_forward(local, put_id, hashed_key, put, Some(&error)),
         }
     }
@@ -684,6 +685,7 @@ impl Coordinator {
         put_id: PutId,
         hashed_key: HashedKey,
         request: peer::Put,
+        witness: Option<Witness>,
     ) {
         if hashed_key.key.is_strict() {
             return self.start_proposal(local, Some(put_id), hashed_key, request);
@@ -744,7 +746,13 @@ impl Coordinator {
         put.assign_initial_fallbacks(local);
         let (id, key) = (put.id(), put.hashed_key.key.clone());
         match read {
-            Some(options) if always_writes => self.confirm_for_put(local, id, key, &options),
+            Some(options)
+                if always_writes
+                    || local.cluster.map.layout().cluster_version() >= ClusterVersion::SECOND =>
+            {
+                let reader = PutReader { put: id, needs_durability: !always_writes, witness };
+                self.confirm_for_put(local, reader, key, &options);
+            }
             Some(options) => self.start_get(local, GetRequester::PendingPut(id), key, &options),
             None => local.store.load_for_request(local.cx, &put.hashed_key, id),
         }
@@ -1034,7 +1042,7 @@ impl Coordinator {
         }
         let hashed_key = local.cluster.map.hash_key(put.key.clone());
         match rejection.map_or_else(|| self.check_can_coordinate(local, &hashed_key, &put), Err) {
-            Ok(()) => self.start_put(local, put_id, hashed_key, put),
+            Ok(()) => self.start_put(local, put_id, hashed_key, put, None),
             // Let the forwarding node try another owner. If this node forwarded the put, it could loop back
             // to that node, which is waiting for it.
             Err(error) if self.dedup.is_forwarded(put_id) || self.put_queues.is_combined(put_id) => {

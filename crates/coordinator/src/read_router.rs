@@ -118,6 +118,8 @@ struct Candidate {
     distance_us: u64,
     /// Whether the node is close enough to take part in a local get.
     is_near: bool,
+    /// Whether gets should query the node in order to repair it.
+    needs_repair: bool,
 }
 
 /// The times at which a get queries further replicas.
@@ -134,6 +136,12 @@ impl Hedge {
     fn new(now: Instant, delay_us: u64, deadline: Instant) -> Self {
         let forced_at = now + deadline.since(now) / 2;
         Self { started_at: now, due_at: forced_at.min(now + delay_us), forced_at }
+    }
+
+    /// Starts the delay again, because the get now waits for another replica.
+    pub(crate) fn restart(&mut self, now: Instant) {
+        self.due_at = self.forced_at.min(now + self.due_at.since(self.started_at));
+        self.started_at = now;
     }
 }
 
@@ -167,6 +175,10 @@ impl ReadRoute {
 #[derive(Debug, Default)]
 pub(crate) struct ReadRouter {
     nodes: BTreeMap<NodeId, Observed>,
+    /// The candidates that were computed since `nodes`, the time or the cluster state last changed. A batch of gets shares them.
+    rated: Vec<Candidate>,
+    /// The time and the [`ClusterState::steps`] of `rated`.
+    rated_at: (Instant, u64),
     /// The candidates of the latest get, kept to reuse the allocation.
     candidates: Vec<Candidate>,
     gets_since_sample: u32,
@@ -194,7 +206,9 @@ impl ReadRouter {
         let ShardContext { cx, cluster, store } = local;
         let now = cx.now.monotonic;
         let local_id = cx.local_id();
-        let mut needs_repair = false;
+        if std::mem::replace(&mut self.rated_at, (now, cluster.steps)) != (now, cluster.steps) {
+            self.rated.clear();
+        }
         self.candidates.clear();
         for node in owners {
             let is_usable = match node == local_id {
@@ -202,32 +216,46 @@ impl ReadRouter {
                 false => cluster.peers.is_eligible_for(node, partition, now),
             };
             if is_usable {
-                let observed = self.nodes.get(&node).copied().unwrap_or_default();
-                let link = cluster.link(node);
-                let is_in_other_zone = !link.is_in_local_zone();
-                let assumed_us = if is_in_other_zone { MAX_HEDGE_DELAY_US } else { 0 };
-                let mean_us = observed.latency.map_or(assumed_us, |(mean, _)| mean);
-                let distance = u64::from(node != local_id) + u64::from(is_in_other_zone);
-                let is_degraded = link.is_slow();
-                let is_distant = link.is_distant();
-                let distance_us = if is_distant { link.round_trip_us().unwrap_or(0) } else { 0 };
-                needs_repair |= now < observed.repair_until && !is_degraded && !is_distant;
-                self.candidates.push(Candidate {
-                    node,
-                    rank: Rank {
-                        is_distant,
-                        is_degraded,
-                        is_avoided: observed.is_avoided || is_degraded,
-                        steps: if is_degraded { u64::MAX } else { mean_us / LATENCY_STEP_US + distance },
-                    },
-                    hedge_delay: observed.hedge_delay(),
-                    distance_us: distance_us.min(MAX_HEDGE_DELAY_US),
-                    is_near: link.is_near(),
-                });
+                let known = self.rated.iter().find(|candidate| candidate.node == node).copied();
+                let candidate = known.unwrap_or_else(|| self.rate(cluster, node, now));
+                self.candidates.push(candidate);
             }
         }
         self.candidates.sort_by_key(|candidate| candidate.rank);
-        needs_repair
+        self.candidates.iter().any(|candidate| candidate.needs_repair)
+    }
+
+    /// Describes `node` as a candidate, and adds it to `self.rated`.
+    fn rate(&mut self, cluster: &ClusterState, node: NodeId, now: Instant) -> Candidate {
+        let observed = self.nodes.get(&node).copied().unwrap_or_default();
+        let link = cluster.link(node);
+        let is_in_other_zone = !link.is_in_local_zone();
+        let assumed_us = if is_in_other_zone { MAX_HEDGE_DELAY_US } else { 0 };
+        let mean_us = observed.latency.map_or(assumed_us, |(mean, _)| mean);
+        let distance = u64::from(!link.is_local()) + u64::from(is_in_other_zone);
+        let is_degraded = link.is_slow();
+        let is_distant = link.is_distant();
+        let distance_us = if is_distant { link.round_trip_us().unwrap_or(0) } else { 0 };
+        let candidate = Candidate {
+            node,
+            rank: Rank {
+                is_distant,
+                is_degraded,
+                is_avoided: observed.is_avoided || is_degraded,
+                steps: if is_degraded { u64::MAX } else { mean_us / LATENCY_STEP_US + distance },
+            },
+            hedge_delay: observed.hedge_delay(),
+            distance_us: distance_us.min(MAX_HEDGE_DELAY_US),
+            is_near: link.is_near(),
+            needs_repair: now < observed.repair_until && !is_degraded && !is_distant,
+        };
+        self.rated.push(candidate);
+        candidate
+    }
+
+    fn observed_mut(&mut self, node: NodeId) -> &mut Observed {
+        self.rated.clear();
+        self.nodes.entry(node).or_default()
     }
 
     /// Counts a get toward the hedging budget and the next sample. Returns `true` if it is a sample.
@@ -366,7 +394,7 @@ impl ReadRouter {
     /// Makes gets prefer other owners until `node` replies to a read again. Digests do not count, because a node with a
     /// hung disk still has them in memory.
     pub(crate) fn avoid(&mut self, node: NodeId) {
-        self.nodes.entry(node).or_default().is_avoided = true;
+        self.observed_mut(node).is_avoided = true;
     }
 
     /// Records the latency of a reply to `get`, and whether it counts toward the quorum.
@@ -382,7 +410,7 @@ impl ReadRouter {
     ) {
         if get.pending_since_start().any(|node| node == from) {
             let now = local.cx.now.monotonic;
-            let observed = self.nodes.entry(from).or_default();
+            let observed = self.observed_mut(from);
             observed.is_avoided = !counts;
             observed.replied_at = now;
             // A rejection is fast, but says nothing about the time that a read takes.
@@ -397,7 +425,7 @@ impl ReadRouter {
     }
 
     pub(crate) fn on_digests_reply(&mut self, now: Instant, from: NodeId) {
-        self.nodes.entry(from).or_default().replied_at = now;
+        self.observed_mut(from).replied_at = now;
     }
 
     /// Returns `true` if `peer` has sent no reply since the get started, although another peer has replied since the get
@@ -469,7 +497,7 @@ impl ReadRouter {
 
     /// Sends the gets of `node`'s keys to all owners for a while, because it may have missed writes.
     pub(crate) fn on_stale_replica(&mut self, cx: &StepContext, node: NodeId) {
-        let observed = self.nodes.entry(node).or_default();
+        let observed = self.observed_mut(node);
         observed.repair_until = cx.deadline_after(cx.limits.read_repair_window_ms);
     }
 }

@@ -124,7 +124,10 @@ impl<'a> Ranking<'a> {
 
     /// Returns `true` if `owner` appears to have failed, or is a peer that is stopping.
     pub(crate) fn is_unavailable(&self, owner: NodeId) -> bool {
-        let Route { path, phase, .. } = self.route(owner);
+        self.is_unavailable_by(owner, self.route(owner))
+    }
+
+    fn is_unavailable_by(&self, owner: NodeId, Route { path, phase, .. }: Route) -> bool {
         // Any owner can take a put that is not routed, so it needs no relay.
         let is_reachable = if self.is_routed { path != Path::None } else { path == Path::Direct };
         !is_reachable || phase == Phase::Stopping && owner != self.local_id
@@ -132,7 +135,8 @@ impl<'a> Ranking<'a> {
 
     /// Returns a value that is lower for an owner that is preferred.
     fn preference(&self, owner: NodeId) -> impl Ord + use<> {
-        (self.is_unavailable(owner), self.route(owner).phase, self.position(owner))
+        let route = self.route(owner);
+        (self.is_unavailable_by(owner, route), route.phase, self.position(owner))
     }
 
     /// Returns the preferred owner among those that are not `skipped`.
@@ -182,11 +186,13 @@ impl<'a> Ranking<'a> {
         if owner == self.local_id {
             return owners.find(|other| self.is_claimed_by(*other)).map_or(Choice::Local, Choice::Wait);
         }
-        match self.route(owner).path {
-            Path::Direct if !self.is_unavailable(owner) => Choice::Remote { owner, next_hop: owner },
-            Path::Via(next_hop) if !self.is_unavailable(owner) => Choice::Remote { owner, next_hop },
-            Path::Unknown if !self.is_unavailable(owner) => Choice::Wait(owner),
-            _ => Choice::Unavailable(owner),
+        let route = self.route(owner);
+        match route.path {
+            _ if self.is_unavailable_by(owner, route) => Choice::Unavailable(owner),
+            Path::Direct => Choice::Remote { owner, next_hop: owner },
+            Path::Via(next_hop) => Choice::Remote { owner, next_hop },
+            Path::Unknown => Choice::Wait(owner),
+            Path::None => Choice::Unavailable(owner),
         }
     }
 }

@@ -165,6 +165,17 @@ impl Object {
         if withheld.is_empty() { Ok(object) } else { Err(DecodeError::Malformed) }
     }
 
+    /// Like [`Self::decode`], for bytes that this process has decoded or encoded before. It verifies their checksum, but does
+    /// not visit the members of a collection again.
+    ///
+    /// # Errors
+    /// Returns [`DecodeError`] if the bytes have changed.
+    pub fn decode_again(bytes: &Bytes) -> Result<Self, DecodeError> {
+        let (object, _) = Self::decode_with(bytes, |content| Ok(content.marked_as_crdt()))?;
+        debug_assert!(Self::decode(bytes).is_ok(), "the bytes were never valid");
+        Ok(object)
+    }
+
     /// Returns a copy of the object whose values share the memory of `encoded`, its encoding.
     ///
     /// This is cheaper than [`Self::decode`], which validates the values. A value that is not where the current format
@@ -185,6 +196,13 @@ impl Object {
 
     /// Decodes an object that may lack some of its layers, and returns it with their dots and sizes.
     pub(crate) fn decode_withholding(bytes: &Bytes) -> Result<(Self, Vec<WithheldLayer>), DecodeError> {
+        Self::decode_with(bytes, |content| EncodedState::validate(content, false))
+    }
+
+    fn decode_with(
+        bytes: &Bytes,
+        validate: fn(Content) -> Result<Content, gramme_base::DecodeError>,
+    ) -> Result<(Self, Vec<WithheldLayer>), DecodeError> {
         let (body, checksum) = bytes.split_last_chunk::<4>().ok_or(DecodeError::Malformed)?;
         if crc32fast::hash(body) != u32::from_le_bytes(*checksum) {
             return Err(DecodeError::Checksum);
@@ -205,8 +223,7 @@ impl Object {
         }
         let mut live: Vec<(Dot, Sibling)> = Vec::with_capacity(count);
         for _ in 0..count {
-            let (dot, sibling) =
-                decode_sibling(bytes, &mut rest, |content| EncodedState::validate(content, false))?;
+            let (dot, sibling) = decode_sibling(bytes, &mut rest, validate)?;
             let sorted = live.last().is_none_or(|(previous, _)| *previous < dot);
             if !sorted || !context.covers(dot) {
                 return Err(DecodeError::Malformed);

@@ -69,10 +69,9 @@ impl HyperLogLog {
         let parts = string.split_at_checked(HEADER_BYTES).filter(|_| string.starts_with(MAGIC));
         match parts.map(|(header, body)| (header[MAGIC.len()], body)) {
             Some((DENSE, body)) if body.len() == DENSE_BYTES => {
-                let mut registers = Vec::with_capacity(REGISTERS);
-                for &[low, middle, high] in body.as_chunks::<3>().0 {
-                    let bits = u32::from_le_bytes([low, middle, high, 0]);
-                    registers.extend([0, 6, 12, 18].map(|shift: u32| ((bits >> shift) & 0x3f) as u8));
+                let mut registers = vec![0; REGISTERS];
+                for (eight, six) in registers.as_chunks_mut::<8>().0.iter_mut().zip(body.as_chunks::<6>().0) {
+                    *eight = unpack(*six);
                 }
                 Ok(Self { registers, is_dense: true })
             }
@@ -136,17 +135,31 @@ impl HyperLogLog {
     /// Returns the estimated number of distinct elements.
     #[must_use]
     pub fn count(&self) -> i64 {
-        let mut histogram = [0_u32; 64];
-        for register in &self.registers {
-            histogram[usize::from(*register)] += 1;
+        // Adjacent registers are mostly equal. With one histogram, each increment would wait for the previous one.
+        let mut histograms = [[0_u16; 64]; 8];
+        for eight in self.registers.as_chunks::<8>().0 {
+            for (histogram, register) in histograms.iter_mut().zip(eight) {
+                histogram[usize::from(register & 0x3f)] += 1;
+            }
         }
-        let histogram = histogram.map(f64::from);
+        let histogram: [f64; 64] =
+            std::array::from_fn(|value| histograms.iter().map(|part| part[value]).sum::<u16>().into());
         let size = REGISTERS as f64;
         let saturated = size * tau((size - histogram[RANK_BITS + 1]) / size);
         let nonzero = histogram[1..=RANK_BITS].iter().rfold(saturated, |sum, count| (sum + count) * 0.5);
         let alpha = std::f64::consts::LOG2_E / 2.0;
         (alpha * size * size / (nonzero + size * sigma(histogram[0] / size))).round() as i64
     }
+}
+
+/// Spreads the 6-bit registers in six bytes of the dense encoding over one byte each.
+fn unpack(packed: [u8; 6]) -> [u8; 8] {
+    let mut bytes = [0; 8];
+    bytes[..6].copy_from_slice(&packed);
+    let bits = u64::from_le_bytes(bytes);
+    let halves = (bits & 0x00ff_ffff) | ((bits >> 24) << 32);
+    let quarters = (halves & 0x0000_0fff_0000_0fff) | ((halves & 0x00ff_f000_00ff_f000) << 4);
+    ((quarters & 0x003f_003f_003f_003f) | ((quarters & 0x0fc0_0fc0_0fc0_0fc0) << 2)).to_le_bytes()
 }
 
 fn header(encoding: u8) -> Vec<u8> {

@@ -89,7 +89,7 @@ impl Key {
     /// Returns [`KeyError`] if the encoding is malformed or a part is invalid.
     pub fn from_bytes(encoded: Bytes) -> Result<Self, KeyError> {
         let (bucket_type, bucket, key) = split(&encoded).ok_or(KeyError::Malformed)?;
-        if bucket_type != DEFAULT_TYPE.as_bytes() {
+        if bucket_type != REDIS_TYPE.as_bytes() && bucket_type != DEFAULT_TYPE.as_bytes() {
             std::str::from_utf8(bucket_type).map_err(|_| KeyError::Malformed)?;
         }
         validate_parts(bucket_type, bucket, key)?;
@@ -113,7 +113,9 @@ impl Key {
     pub fn bucket_type(&self) -> &str {
         // Fast path: this is called several times per request, and comparing is cheaper than UTF-8
         // validation.
-        if self.has_type(DEFAULT_TYPE) {
+        if self.has_type(REDIS_TYPE) {
+            REDIS_TYPE
+        } else if self.has_type(DEFAULT_TYPE) {
             DEFAULT_TYPE
         } else {
             std::str::from_utf8(self.parts().0).unwrap_or_default()

@@ -13,6 +13,7 @@ use crate::args::Args;
 use crate::error::{Outcome, too_large};
 use crate::plan::Entry;
 use crate::query::Query;
+use crate::set_algebra::SetOperation;
 use crate::unsupported::unsupported;
 
 /// The maximum number of sources that repeat an earlier one. Each costs a pass over the value, but only a few bytes of
@@ -30,6 +31,8 @@ pub struct Derived {
     pub destinations: Vec<Key>,
     /// The name under which the command is rejected if its keys cannot be locked, or `None` if it then runs without locks.
     pub required_by: Option<String>,
+    /// The operation, if the command combines sets or sorted sets. It then needs only the candidates of the other sources.
+    pub set_operation: Option<SetOperation>,
     compute: Box<Compute>,
 }
 
@@ -107,7 +110,7 @@ impl Derived {
         sources: Vec<Source>,
         compute: impl Fn(Sources<'_>) -> Outcome<Effect> + Send + Sync + 'static,
     ) -> Self {
-        Self { sources, destinations, required_by: None, compute: Box::new(compute) }
+        Self { sources, destinations, required_by: None, set_operation: None, compute: Box::new(compute) }
     }
 
     /// Marks a command that would lose concurrent writes without locks. `form` names the reason.
@@ -120,6 +123,10 @@ impl Derived {
             return Err(unsupported(&*args.session, &name, reason));
         }
         Ok(Self { required_by: Some(name), ..self })
+    }
+
+    pub(crate) fn combining(self, operation: SetOperation) -> Self {
+        Self { set_operation: Some(operation), ..self }
     }
 
     /// Creates a command that reads and writes one key.

@@ -23,4 +23,4 @@ pub mod unsupported;
 
 pub use caller::{Caller, Clock};
 pub use collections::bulks;
-pub use set_algebra::SetOperation;
+pub use set_algebra::{SetOperation, projection_of_candidates};

@@ -193,6 +193,13 @@ pub(crate) fn projection_of_selector(selector: Selector) -> Option<Projection> {
         .then(|| Projection { selectors: vec![selector], ..Projection::default() })
 }
 
+/// Returns the projection for the length and for some names in ascending order, or `None` if they are too many or too long.
+pub(crate) fn projection_of_names(names: impl Iterator<Item = Bytes>) -> Option<Projection> {
+    let names: Vec<Bytes> = names.take(MAX_PROJECTED_NAMES + 1).collect();
+    (names.len() <= MAX_PROJECTED_NAMES && names.iter().map(Bytes::len).sum::<usize>() <= MAX_PROJECTED_BYTES)
+        .then(|| Projection { names, needs_length: true, ..Projection::default() })
+}
+
 /// Returns the part of a key's value that answers all `queries`, or `None` if they need the whole value.
 ///
 /// Allocates only if a query names or selects a field or member.
@@ -294,7 +301,7 @@ pub(crate) mod tests {
 
     #[test]
     fn other_reads_and_large_projections_need_the_whole_value() {
-        for other in ["hgetall k", "hkeys k", "sinter k", "zscan k 0"] {
+        for other in ["hgetall k", "hkeys k", "smembers k", "zscan k 0"] {
             assert_eq!(projection_of(&format!("hget k a, {other}")), None, "{other}");
         }
         let most = format!("hmget k{}", " a".repeat(MAX_PROJECTED_NAMES));

@@ -1,19 +1,20 @@
-//! `SINTER`, `SUNION`, `SDIFF` and `SINTERCARD`.
+//! `SINTER`, `SUNION`, `SDIFF` and `SINTERCARD`, and the commands that store their results.
 //!
-//! Different keys have different owners, so each set is read separately, as by `SMEMBERS`, and this node combines
-//! the replies. The memory for them is reserved as for any other reply, and the result is no larger than their sum.
+//! An intersection has only members of its smallest source, and a difference only those of its first. That source is the
+//! *candidates*. Of a much larger source, such a command needs only the members that are candidates.
 
 use std::collections::BTreeSet;
 
-use bytes::Bytes;
-use gramme_object::{Key, parse_integer};
+use gramme_object::{Key, Projection, Value, ValueView, parse_integer};
 use gramme_resp::Reply;
 
 use crate::args::Args;
 use crate::collections::{bulks, in_redis_order, render_set};
+use crate::derived::{Derived, Effect};
 use crate::error::{Outcome, error, syntax};
-use crate::plan::{Action, Entry, Fold, Plan, Step};
-use crate::query::Query;
+use crate::plan::Entry;
+use crate::query::projection_of_names;
+use crate::sorted_algebra::{combine, length, members_of};
 
 /// The way in which a command combines sets.
 #[derive(Clone, Copy)]
@@ -27,64 +28,23 @@ pub enum SetOperation {
 }
 
 impl SetOperation {
-    /// Combines the members of each set into the command's reply.
-    pub(crate) fn apply(self, sets: Vec<Reply>) -> Reply {
-        let mut sets = sets.into_iter().map(members);
-        let mut result = sets.next().unwrap_or_default();
-        for set in sets {
-            match self {
-                Self::Intersection | Self::IntersectionSize(_) => {
-                    result.retain(|member| set.contains(member));
-                }
-                Self::Union => result.extend(set),
-                Self::Difference => {
-                    for member in &set {
-                        result.remove(member);
-                    }
-                }
-            }
-        }
+    /// Returns the position of the source that has the candidates, or `None` if all members of all sources are needed.
+    pub fn candidates<'a>(self, entries: impl Iterator<Item = Option<&'a Entry>>) -> Option<usize> {
         match self {
-            Self::IntersectionSize(limit) => result.len().min(limit).into(),
-            Self::Intersection | Self::Union | Self::Difference => {
-                Reply::Set(bulks(in_redis_order(result.into_iter())))
+            Self::Union => None,
+            Self::Difference => Some(0),
+            Self::Intersection | Self::IntersectionSize(_) => {
+                entries.enumerate().min_by_key(|(_, entry)| length(*entry)).map(|(at, _)| at)
             }
         }
     }
 }
 
-/// Returns the members in a step's reply, which is encoded if the step ran in a transaction.
-fn members(reply: Reply) -> BTreeSet<Bytes> {
-    match reply {
-        Reply::Set(members) => {
-            let bytes =
-                |member: Reply| if let Reply::BulkString(bytes) = member { Some(bytes) } else { None };
-            members.into_iter().filter_map(bytes).collect()
-        }
-        Reply::Encoded(encoded) => {
-            let mut input = &encoded[..];
-            take_length(&mut input);
-            let next = || {
-                let length = take_length(&mut input)?;
-                let member = input.get(..length)?;
-                input = input.get(length + 2..)?;
-                Some(encoded.slice_ref(member))
-            };
-            std::iter::from_fn(next).collect()
-        }
-        _ => BTreeSet::new(),
-    }
-}
-
-/// Consumes the header line of an encoded array, set or bulk string, and returns the length in it.
-fn take_length(input: &mut &[u8]) -> Option<usize> {
-    let end = input.iter().position(|byte| *byte == b'\r')?;
-    let line = input.split_off(..end + 2)?;
-    usize::try_from(parse_integer(line.get(1..end)?)?).ok()
-}
-
-fn read_members(entry: Option<&Entry>) -> Outcome {
-    render_set(entry, |set| Reply::Set(bulks(set.names())))
+/// Returns the projection that selects the members of the whole value `candidates`, or `None` if it has too many.
+pub fn projection_of_candidates(candidates: Option<&Entry>) -> Option<Projection> {
+    let is_set = |entry: &&Entry| matches!(entry.value, ValueView::Set(_) | ValueView::SortedSet(_));
+    let members = members_of(candidates.filter(is_set)).ok()?;
+    projection_of_names(members.map(|(name, _)| name))
 }
 
 /// Parses `count` keys. Drops repetitions after the first key, which would only use memory.
@@ -94,18 +54,45 @@ fn keys(args: &mut Args<'_>, count: usize) -> Outcome<Vec<Key>> {
     Ok(std::iter::once(first).chain(others).collect())
 }
 
-fn plan(keys: Vec<Key>, operation: SetOperation) -> Plan {
-    let steps = keys.into_iter().map(|key| Step::new(key, Action::Read(Query::whole(read_members))));
-    Plan { steps: steps.collect(), fold: Fold::Sets(operation) }
+fn derive(
+    args: &Args<'_>,
+    destination: Option<Key>,
+    sources: Vec<Key>,
+    operation: SetOperation,
+) -> Outcome<Derived> {
+    let is_stored = destination.is_some();
+    let derived = Derived::new(args, destination, sources, move |entries| {
+        // These commands do not accept sorted sets.
+        for entry in entries {
+            render_set(*entry, |_| Reply::Null)?;
+        }
+        let members = combine(entries, operation, &[], f64::max)?.map(|(name, _)| name);
+        Ok(match operation {
+            SetOperation::IntersectionSize(limit) => Reply::from(members.take(limit).count()).into(),
+            _ if is_stored => {
+                let members: BTreeSet<_> = members.collect();
+                Effect::store(members.len(), Value::Set(members))
+            }
+            _ => Reply::Set(bulks(in_redis_order(members))).into(),
+        })
+    });
+    derived.map(|derived| derived.combining(operation))
 }
 
-/// Plans a set operation whose arguments are all keys.
-pub(crate) fn combine(args: &mut Args<'_>, operation: SetOperation) -> Outcome<Plan> {
-    let count = args.arguments.len();
-    Ok(plan(keys(args, count)?, operation))
+/// Plans `SINTER`, `SUNION` or `SDIFF`.
+pub(crate) fn read_sets(args: &mut Args<'_>, operation: SetOperation) -> Outcome<Derived> {
+    let sources = keys(args, args.arguments.len())?;
+    derive(args, None, sources, operation)
 }
 
-pub(crate) fn sintercard(args: &mut Args<'_>) -> Outcome<Plan> {
+/// Plans `SINTERSTORE`, `SUNIONSTORE` or `SDIFFSTORE`.
+pub(crate) fn store_sets(args: &mut Args<'_>, operation: SetOperation) -> Outcome<Derived> {
+    let destination = args.key()?;
+    let sources = args.keys(args.arguments.len())?;
+    derive(args, Some(destination), sources, operation)
+}
+
+pub(crate) fn sintercard(args: &mut Args<'_>) -> Outcome<Derived> {
     let count = key_count(args)?;
     if count > args.arguments.len() {
         return Err(error("Number of keys can't be greater than number of args"));
@@ -118,7 +105,7 @@ pub(crate) fn sintercard(args: &mut Args<'_>) -> Outcome<Plan> {
         }
         operation = parse_limit(args)?;
     }
-    Ok(plan(keys, operation))
+    derive(args, None, keys, operation)
 }
 
 /// Parses the number of keys that follow.
@@ -132,23 +119,4 @@ pub(crate) fn parse_limit(args: &mut Args<'_>) -> Outcome<SetOperation> {
     let limit = parse_integer(&args.bytes()?).and_then(|limit| usize::try_from(limit).ok());
     let limit = limit.ok_or_else(|| error("LIMIT can't be negative"))?;
     Ok(SetOperation::IntersectionSize(if limit == 0 { usize::MAX } else { limit }))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn set(members: &[&'static str]) -> Reply {
-        Reply::Set(members.iter().copied().map(Reply::bulk).collect())
-    }
-
-    #[test]
-    fn plain_and_encoded_sets_are_combined() {
-        let encoded = Reply::Encoded(Bytes::from("~3\r\n$0\r\n\r\n$2\r\n\r\n\r\n$1\r\nb\r\n"));
-        let apply = |operation: SetOperation| operation.apply(vec![set(&["", "a", "b"]), encoded.clone()]);
-        assert_eq!(apply(SetOperation::Intersection), set(&["", "b"]));
-        assert_eq!(apply(SetOperation::Union), set(&["", "\r\n", "a", "b"]));
-        assert_eq!(apply(SetOperation::Difference), set(&["a"]));
-        assert_eq!(apply(SetOperation::IntersectionSize(1)), Reply::Integer(1));
-    }
 }

@@ -1,17 +1,17 @@
-//! `ZUNION`, `ZINTER`, `ZDIFF` and `ZINTERCARD`, and the commands that store a combination of sets or sorted sets.
+//! `ZUNION`, `ZINTER`, `ZDIFF` and `ZINTERCARD`, the commands that store their results, and the merge of sets or sorted sets.
 //!
 //! Each source is stored in order of name, so one merging pass produces the result, and only the result needs memory.
 //! The members of a set have the score 1.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
+use std::collections::{BTreeMap, BinaryHeap};
 
 use bytes::Bytes;
 use gramme_object::{Score, Value, ValueView};
 use gramme_resp::Reply;
 
 use crate::args::Args;
-use crate::collections::render_set;
+
 use crate::derived::{Derived, Effect, Sources};
 use crate::error::{Outcome, error, syntax, wrong_type};
 use crate::plan::Entry;
@@ -22,9 +22,15 @@ use crate::sorted::{members_reply, parse_score};
 /// A function that combines two scores of a member.
 type Aggregate = fn(f64, f64) -> f64;
 
-/// The unmerged members of a value, in order of name.
+/// The ratio of lengths above which looking up the candidates in a source is faster than a pass over it.
+const LOOKUP_RATIO: usize = 8;
+
+/// Members with their scores, in order of name.
+type Members<'a> = Box<dyn Iterator<Item = (Bytes, Score)> + 'a>;
+
+/// The unmerged members of a value.
 struct Cursor<'a> {
-    members: Box<dyn Iterator<Item = (Bytes, Score)> + 'a>,
+    members: Members<'a>,
     /// The weight of each source that has this value.
     weights: Vec<f64>,
 }
@@ -37,23 +43,32 @@ struct Head {
     score: Score,
 }
 
-impl<'a> Cursor<'a> {
-    fn new(entry: Option<&'a Entry>, weights: Vec<f64>) -> Outcome<Self> {
-        let members: Box<dyn Iterator<Item = (Bytes, Score)> + 'a> = match entry.map(|entry| &entry.value) {
-            None => Box::new(std::iter::empty()),
-            Some(ValueView::Set(set)) => Box::new(set.names().map(|name| (name, Score::from(1)))),
-            Some(ValueView::SortedSet(set)) => Box::new(set.members()),
-            Some(ValueView::String(_) | ValueView::Hash(_)) => return Err(wrong_type()),
-        };
-        Ok(Self { members, weights })
-    }
+pub(crate) fn members_of(entry: Option<&Entry>) -> Outcome<Members<'_>> {
+    Ok(match entry.map(|entry| &entry.value) {
+        None => Box::new(std::iter::empty()),
+        Some(ValueView::Set(set)) => Box::new(set.names().map(|name| (name, Score::from(1)))),
+        Some(ValueView::SortedSet(set)) => Box::new(set.members()),
+        Some(ValueView::String(_) | ValueView::Hash(_)) => return Err(wrong_type()),
+    })
+}
 
+/// Returns the members of `entry` that are also in `candidates`.
+fn look_up<'a>(entry: &'a Entry, candidates: Option<&'a Entry>) -> Outcome<Members<'a>> {
+    let score = |name: &[u8]| match &entry.value {
+        ValueView::Set(set) => set.contains(name).then(|| Score::from(1)),
+        ValueView::SortedSet(set) => set.score(name),
+        ValueView::String(_) | ValueView::Hash(_) => None,
+    };
+    Ok(Box::new(members_of(candidates)?.filter_map(move |(name, _)| score(&name).map(|score| (name, score)))))
+}
+
+impl Cursor<'_> {
     fn advance(&mut self, own_index: usize) -> Option<Reverse<Head>> {
         self.members.next().map(|(name, score)| Reverse(Head { name, cursor: own_index, score }))
     }
 }
 
-fn length(entry: Option<&Entry>) -> usize {
+pub(crate) fn length(entry: Option<&Entry>) -> usize {
     match entry.map(|entry| &entry.value) {
         Some(ValueView::Set(set)) => set.len(),
         Some(ValueView::SortedSet(set)) => set.len(),
@@ -63,7 +78,7 @@ fn length(entry: Option<&Entry>) -> usize {
 
 /// Returns the combined members in order of name. Sources without a weight have the weight 1. As in Redis, an undefined
 /// score becomes 0.
-fn combine(
+pub(crate) fn combine(
     entries: Sources<'_>,
     operation: SetOperation,
     weights: &[f64],
@@ -78,9 +93,16 @@ fn combine(
     let mut heads = BinaryHeap::<Reverse<Head>>::new();
     // A command that repeats its only key has read it once, and also decodes it once.
     let address = |index: usize| entries[index].map(std::ptr::from_ref);
+    let candidates = operation.candidates(entries.iter().copied()).map(|at| entries[at]);
     for same in order.chunk_by(|one, next| address(*one) == address(*next)) {
         let weights = same.iter().map(|index| weights.get(*index).copied().unwrap_or(1.0));
-        let mut cursor = Cursor::new(entries[same[0]], weights.collect())?;
+        let members = match (entries[same[0]], candidates) {
+            (Some(entry), Some(candidates)) if length(Some(entry)) > LOOKUP_RATIO * length(candidates) => {
+                look_up(entry, candidates)?
+            }
+            (entry, _) => members_of(entry)?,
+        };
+        let mut cursor = Cursor { members, weights: weights.collect() };
         heads.extend(cursor.advance(cursors.len()));
         cursors.push(cursor);
     }
@@ -148,7 +170,7 @@ pub(crate) fn zcombine(args: &mut Args<'_>, mut operation: SetOperation) -> Outc
         }
     }
     let is_stored = destination.is_some();
-    Derived::new(args, destination, sources, move |entries| {
+    let derived = Derived::new(args, destination, sources, move |entries| {
         let result = combine(entries, operation, &weights, aggregate)?;
         Ok(match operation {
             IntersectionSize(limit) => Reply::from(result.take(limit).count()).into(),
@@ -163,20 +185,6 @@ pub(crate) fn zcombine(args: &mut Args<'_>, mut operation: SetOperation) -> Outc
                 members_reply(ranked, has_scores).into()
             }
         })
-    })
-}
-
-/// Plans `SINTERSTORE`, `SUNIONSTORE` or `SDIFFSTORE`.
-pub(crate) fn store_sets(args: &mut Args<'_>, operation: SetOperation) -> Outcome<Derived> {
-    let destination = args.key()?;
-    let sources = args.keys(args.arguments.len())?;
-    Derived::new(args, Some(destination), sources, move |entries| {
-        // These commands do not accept sorted sets.
-        for entry in entries {
-            render_set(*entry, |_| Reply::Null)?;
-        }
-        let members: BTreeSet<Bytes> =
-            combine(entries, operation, &[], f64::max)?.map(|(name, _)| name).collect();
-        Ok(Effect::store(members.len(), Value::Set(members)))
-    })
+    });
+    derived.map(|derived| derived.combining(operation))
 }

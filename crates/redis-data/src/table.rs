@@ -11,10 +11,10 @@ use crate::error::Outcome;
 use crate::keys::{self, ExpiryUnit};
 use crate::plan::{Plan, as_ok, passthrough};
 use crate::query::{CollectionType, Lookup, Query, type_reply};
-use crate::set_algebra::{self, SetOperation};
+use crate::set_algebra::{SetOperation, read_sets, sintercard, store_sets};
 use crate::several_keys::{self, KeysPlan};
 use crate::sorted::{self, RangeBy};
-use crate::sorted_algebra::{store_sets, zcombine};
+use crate::sorted_algebra::zcombine;
 use crate::{bitmaps, hyperloglog, sort, strings};
 
 /// The name, arity and required access of a data command, and the function that builds its execution plan.
@@ -114,10 +114,6 @@ pub static COLLECTION_COMMANDS: &[CommandSpec] = &[
     CommandSpec("scard", 2, Read(ONE), |args| CollectionType::Set.length(args)),
     CommandSpec("sscan", -3, Read(ONE), collections::sscan),
     CommandSpec("srandmember", -2, Read(ONE), collections::srandmember),
-    CommandSpec("sinter", -2, Read(ALL), |args| set_algebra::combine(args, SetOperation::Intersection)),
-    CommandSpec("sunion", -2, Read(ALL), |args| set_algebra::combine(args, SetOperation::Union)),
-    CommandSpec("sdiff", -2, Read(ALL), |args| set_algebra::combine(args, SetOperation::Difference)),
-    CommandSpec("sintercard", -3, Read([2, 2, 1]), set_algebra::sintercard),
 
     CommandSpec("zadd", -4, Write(ONE), |args| sorted::zadd(args, false)),
     CommandSpec("zincrby", 4, Write(ONE), |args| sorted::zadd(args, true)),
@@ -175,6 +171,10 @@ pub static DERIVED_COMMANDS: &[CommandSpec<Derived>] = &[
     CommandSpec("hgetdel", -5, Write(ONE), collections::hgetdel),
     CommandSpec("hsetex", -6, Write(ONE), collections::hsetex),
     CommandSpec("delex", -2, Write(ONE), strings::delex),
+    CommandSpec("sinter", -2, Read(ALL), |args| read_sets(args, SetOperation::Intersection)),
+    CommandSpec("sunion", -2, Read(ALL), |args| read_sets(args, SetOperation::Union)),
+    CommandSpec("sdiff", -2, Read(ALL), |args| read_sets(args, SetOperation::Difference)),
+    CommandSpec("sintercard", -3, Read([2, 2, 1]), sintercard),
     CommandSpec("sinterstore", -3, Write(ALL), |args| store_sets(args, SetOperation::Intersection)),
     CommandSpec("sunionstore", -3, Write(ALL), |args| store_sets(args, SetOperation::Union)),
     CommandSpec("sdiffstore", -3, Write(ALL), |args| store_sets(args, SetOperation::Difference)),

@@ -3,9 +3,10 @@
 use std::sync::Arc;
 
 use futures_util::future::join_all;
-use gramme_object::{Command, VisibleObject};
+use gramme_object::{Command, Key, Projection, VisibleObject};
 use gramme_quorum::PutError;
 use gramme_redis_data::derived::Source;
+use gramme_redis_data::{SetOperation, projection_of_candidates};
 use gramme_runtime::requests::RequestError;
 
 use crate::error::{Outcome, from_request_error};
@@ -30,6 +31,13 @@ impl Executor<'_> {
     pub(crate) async fn derive(&mut self, derived: &Arc<Derived>) -> Outcome {
         if self.locks.is_some() {
             return self.read_and_write(derived).await;
+        }
+        if derived.destinations.is_empty() && !derived.keys().any(Key::is_strict) {
+            let attempt = self.start_snapshot();
+            let outcome = self.read_and_write(derived).await;
+            if self.end_snapshot(attempt) {
+                return outcome;
+            }
         }
         let mut request = LockRequest::default();
         request.add_derived(derived);
@@ -58,7 +66,10 @@ impl Executor<'_> {
         if !derived.destinations.is_empty() {
             self.check_can_copy()?;
         }
-        let entries = self.read_sources(&derived.sources).await?;
+        let entries = match derived.set_operation {
+            Some(operation) => self.read_sets(&derived.sources, operation).await?,
+            None => self.read_sources(&derived.sources).await?,
+        };
         let source_bytes: usize = entries.iter().flatten().map(Entry::collection_bytes).sum();
         loop {
             let derived = Arc::clone(derived);
@@ -74,6 +85,34 @@ impl Executor<'_> {
                 return Ok(effect);
             }
         }
+    }
+
+    /// Reads as much of each source as `operation` needs. The first read of each key has its length, and all of a small set.
+    async fn read_sets(
+        &mut self,
+        sources: &[Source],
+        operation: SetOperation,
+    ) -> Outcome<Vec<Option<Entry>>> {
+        let source = |at: usize, projection: Option<&Projection>| Source {
+            key: sources[at].key.clone(),
+            projection: projection.cloned(),
+        };
+        let length = Projection { needs_length: true, ..Projection::default() };
+        let lengths: Vec<_> = (0..sources.len()).map(|at| source(at, Some(&length))).collect();
+        let mut entries = self.read_sources(&lengths).await?;
+        let is_excerpt = |entry: &Option<Entry>| entry.as_ref().is_some_and(|entry| !entry.is_fetched_whole);
+
+        let candidates = operation.candidates(entries.iter().map(Option::as_ref));
+        if let Some(at) = candidates.filter(|at| is_excerpt(&entries[*at])) {
+            entries[at] = self.read_sources(&[source(at, None)]).await?.remove(0);
+        }
+        let projection = candidates.and_then(|at| projection_of_candidates(entries[at].as_ref()));
+        let positions: Vec<usize> = (0..sources.len()).filter(|at| is_excerpt(&entries[*at])).collect();
+        let others: Vec<_> = positions.iter().map(|at| source(*at, projection.as_ref())).collect();
+        for (at, entry) in positions.into_iter().zip(self.read_sources(&others).await?) {
+            entries[at] = entry;
+        }
+        Ok(entries)
     }
 
     /// Reads the values of some keys, and reserves memory for them until the reply is sent.

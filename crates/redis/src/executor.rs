@@ -17,6 +17,7 @@
 //! | Round | The operations that may run concurrently. They have different keys |
 
 use std::net::IpAddr;
+use std::ops::Range;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -25,14 +26,14 @@ use std::time::Instant;
 use bytes::Bytes;
 use futures_util::future::{OptionFuture, join, join_all};
 use gramme_admission::Permit;
-use gramme_api::{ClientGet, ClientPut, GetResult, PutResult, Snapshot, Validity};
+use gramme_api::{ClientGet, ClientPut, ClientRequest, GetResult, PutResult, Snapshot, Validity};
 use gramme_base::debug_panic;
 use gramme_connections::reservation::MemoryTimeout;
 use gramme_connections::{offload, turns};
-use gramme_object::{Command, Key, Projection, VisibleObject, WriteOp};
+use gramme_object::{Command, Key, Projection, Replies, VisibleObject, WriteOp};
 use gramme_quorum::{GetError, GetOptions, Interruption, PutError};
 use gramme_resp::Reply;
-use gramme_runtime::driver::{ClientId, Handle};
+use gramme_runtime::driver::{Batch, ClientId, Handle};
 use gramme_runtime::metrics::Rejection;
 use gramme_runtime::requests::{self, RequestError};
 use gramme_wire::peer::PutOrder;
@@ -112,6 +113,12 @@ pub(crate) struct Operations<'a> {
     last_written: Vec<Key>,
 }
 
+/// The request of an operation that needs exactly one.
+enum SingleRequest {
+    Get(Reads),
+    Put(Option<KeyAccess>),
+}
+
 /// The result of a get or put that has not failed.
 enum Progress {
     /// All steps have their replies. The causal context is empty if nothing was written.
@@ -144,6 +151,11 @@ impl Answer {
         let reply = read.query().map_or(Reply::Null, |query| query.run(entry));
         Self { bytes: reply.size(), reply }
     }
+}
+
+/// Returns the order of a put. `releases_lock` is whether no further request uses the key.
+fn write_order(access: Option<KeyAccess>, releases_lock: bool) -> PutOrder {
+    access.map_or(PutOrder::Queued, |access| access.write_order(releases_lock))
 }
 
 impl<'a> Executor<'a> {
@@ -300,12 +312,10 @@ impl<'a> Executor<'a> {
     ) -> Vec<Result<Progress, RequestError>> {
         let started_at = Instant::now();
         let send_all = async |operations: &mut [KeyOperation<'_>]| {
-            let outcomes = join_all(operations.iter_mut().map(|operation| async move {
-                let outcome = self.send(operation).await;
-                operation.duration = started_at.elapsed();
-                outcome
-            }))
-            .await;
+            let outcomes = match self.single_requests(operations) {
+                Some(requests) => self.send_batch(operations, &requests, started_at).await,
+                None => Box::pin(self.send_separately(operations, started_at)).await,
+            };
             self.release_finished(operations);
             outcomes
         };
@@ -323,6 +333,90 @@ impl<'a> Executor<'a> {
         let (mut outcomes, written) = Box::pin(join(send_all(reads), send_all(writes))).await;
         outcomes.extend(written);
         outcomes
+    }
+
+    /// Returns the request of each operation, unless one may need several, or none.
+    fn single_requests(&self, operations: &[KeyOperation<'_>]) -> Option<Vec<SingleRequest>> {
+        if self.is_in_program() || self.scope == Scope::UnsettledUnit {
+            return None;
+        }
+        let single = |operation: &KeyOperation<'_>| match operation.steps[0].action {
+            Action::Read(_) => {
+                let reads = operation.next_reads();
+                (reads.steps.end == operation.steps.len()).then_some(SingleRequest::Get(reads))
+            }
+            Action::Write(..) => {
+                let is_plain =
+                    !operation.commands().any(|command| is_script(command) || command.returns_string());
+                is_plain.then(|| SingleRequest::Put(self.access(operation.key())))
+            }
+        };
+        let mut requests = Vec::with_capacity(operations.len());
+        for operation in operations {
+            requests.push(single(operation)?);
+        }
+        Some(requests)
+    }
+
+    /// Sends the only request of each operation, and reserves memory for its replies as soon as they arrive.
+    async fn send_batch(
+        &self,
+        operations: &mut [KeyOperation<'_>],
+        requests: &[SingleRequest],
+        started_at: Instant,
+    ) -> Vec<Result<Progress, RequestError>> {
+        let mut outcomes: Vec<_> = operations.iter().map(|_| Ok(Progress::NOTHING_WRITTEN)).collect();
+        let mut batch = Batch::new(self.handle, operations.len());
+        loop {
+            // The closure must not share the steps, which are not `Sync`.
+            let pending = Mutex::new(&mut *operations);
+            let attempt =
+                move |at: usize, timeout_ms| self.request_for(&pending.lock()[at], &requests[at], timeout_ms);
+            let Some((at, response)) = batch.next(attempt).await else { return outcomes };
+            let operation = &mut operations[at];
+            outcomes[at] = match &requests[at] {
+                SingleRequest::Get(reads) => match self.record_get(requests::get_result(response)) {
+                    Ok(found) => Ok(self.answer_from(operation, reads.steps.clone(), &found.object).await),
+                    Err(failed) => Err(failed),
+                },
+                SingleRequest::Put(access) => requests::put_result(response).map(|stored| {
+                    self.record_put(*access, operation.is_last, &stored);
+                    self.answer_writes(operation, stored.replies, stored.context)
+                }),
+            };
+            operation.duration = started_at.elapsed();
+        }
+    }
+
+    fn request_for(
+        &self,
+        operation: &KeyOperation<'_>,
+        request: &SingleRequest,
+        timeout_ms: u32,
+    ) -> ClientRequest {
+        let key = operation.key();
+        match request {
+            SingleRequest::Get(reads) => {
+                ClientRequest::Get(self.get_request(key, reads.projection.as_ref(), timeout_ms))
+            }
+            SingleRequest::Put(access) => {
+                let order = write_order(*access, operation.is_last);
+                ClientRequest::Put(Box::new(self.put_request(key, operation.commands(), order, timeout_ms)))
+            }
+        }
+    }
+
+    async fn send_separately(
+        &self,
+        operations: &mut [KeyOperation<'_>],
+        started_at: Instant,
+    ) -> Vec<Result<Progress, RequestError>> {
+        let outcomes = operations.iter_mut().map(|operation| async move {
+            let outcome = self.send(operation).await;
+            operation.duration = started_at.elapsed();
+            outcome
+        });
+        join_all(outcomes).await
     }
 
     fn release_finished(&self, operations: &[KeyOperation<'_>]) {
@@ -412,18 +506,27 @@ impl<'a> Executor<'a> {
 
     async fn send_get(&self, operation: &mut KeyOperation<'_>) -> Result<Progress, RequestError> {
         loop {
-            let Reads { mut steps, projection } = operation.next_reads();
+            let Reads { steps, projection } = operation.next_reads();
             let object = self.get(operation.key(), projection.as_ref()).await?.object;
-            operation.bytes = object.size();
-            if !object.is_excerpt() {
-                steps.end = operation.steps.len();
-            }
-            let is_last = steps.end == operation.steps.len();
-            let progress = self.answer_reads(&mut operation.steps[steps], operation.is_atomic, &object).await;
-            if is_last || progress.missing_bytes().is_some() {
+            let progress = self.answer_from(operation, steps, &object).await;
+            if !operation.is_pending() || progress.missing_bytes().is_some() {
                 return Ok(progress);
             }
         }
+    }
+
+    /// Answers the `steps` for which `object` was read, and also all later ones if it is the whole value.
+    async fn answer_from(
+        &self,
+        operation: &mut KeyOperation<'_>,
+        mut steps: Range<usize>,
+        object: &VisibleObject,
+    ) -> Progress {
+        operation.bytes = object.size();
+        if !object.is_excerpt() {
+            steps.end = operation.steps.len();
+        }
+        self.answer_reads(&mut operation.steps[steps], operation.is_atomic, object).await
     }
 
     /// Sets the replies of reads for as long as they get memory. If `is_atomic` is set, sets all replies or none.
@@ -440,6 +543,7 @@ impl<'a> Executor<'a> {
         let mut permit = self.memory.permit();
         let mut answered = 0;
         let mut missing = None;
+        let count = steps.len() as u64;
         for step in &mut *steps {
             let answer = match is_large {
                 true => Box::pin(self.answer_large_read(&mut step.action, object, uncounted)).await,
@@ -462,7 +566,9 @@ impl<'a> Executor<'a> {
             step.reply = Some(reply);
             self.read_bytes.fetch_add(bytes, Ordering::Relaxed);
             answered += 1;
-            turns::yield_if_due().await;
+            if answered < count {
+                turns::yield_if_due().await;
+            }
         }
         if is_atomic && let Some(bytes) = missing {
             // The reads of a block must see one value, so they all run again.
@@ -472,8 +578,8 @@ impl<'a> Executor<'a> {
             return Progress::NeedsMemory { bytes: permit.bytes() + bytes };
         }
         permit.keep();
-        let count = if object.has_value() { &self.server.hits } else { &self.server.misses };
-        count.fetch_add(answered, Ordering::Relaxed);
+        let counter = if object.has_value() { &self.server.hits } else { &self.server.misses };
+        counter.fetch_add(answered, Ordering::Relaxed);
         missing.map_or(Progress::NOTHING_WRITTEN, |bytes| Progress::NeedsMemory { bytes })
     }
 
@@ -532,6 +638,11 @@ impl<'a> Executor<'a> {
                 .map(|stored| (stored.replies, stored.context))?,
         };
         drop(permit);
+        Ok(self.answer_writes(operation, results, context))
+    }
+
+    /// Sets the replies of an operation whose put has succeeded. `context` is empty if nothing was written.
+    fn answer_writes(&self, operation: &mut KeyOperation<'_>, results: Replies, context: Bytes) -> Progress {
         for (step, mut result) in operation.steps.iter_mut().zip(results) {
             if step.action.command().is_some_and(is_script) {
                 step.messages = take_messages(&mut result);
@@ -542,14 +653,17 @@ impl<'a> Executor<'a> {
         }
         // Another node may have sent too few results. The writes must not run again.
         operation.answer_pending(&Reply::Null);
-        if has_scripts && context.is_empty() && (read_only.is_some() || !self.is_in_program()) {
+        if context.is_empty()
+            && operation.has_scripts()
+            && (operation.steps[0].read_only.is_some() || !self.is_in_program())
+        {
             // Nothing was written, so the scripts can run again once there is memory for their replies.
             let bytes = operation.steps.iter().map(|step| step.result_bytes()).sum();
             if self.memory.try_reserve(bytes) {
-                return Ok(Progress::NOTHING_WRITTEN);
+                return Progress::NOTHING_WRITTEN;
             }
             operation.drop_replies();
-            return Ok(Progress::NeedsMemory { bytes });
+            return Progress::NeedsMemory { bytes };
         }
         for step in &mut operation.steps {
             if !self.memory.try_reserve(step.result_bytes()) {
@@ -558,7 +672,7 @@ impl<'a> Executor<'a> {
                 step.messages = Bytes::new();
             }
         }
-        Ok(Progress::Done { context })
+        Progress::Done { context }
     }
 
     /// Applies `commands` to a key with one put, retrying while the node is overloaded.
@@ -569,7 +683,7 @@ impl<'a> Executor<'a> {
         releases_lock: bool,
     ) -> Result<PutResult, RequestError> {
         let access = self.access(key);
-        let order = access.map_or(PutOrder::Queued, |access| access.write_order(releases_lock));
+        let order = write_order(access, releases_lock);
         self.put(key, commands, order).await.inspect(|result| self.record_put(access, releases_lock, result))
     }
 
@@ -589,30 +703,33 @@ impl<'a> Executor<'a> {
         commands: &[&Command],
         order: PutOrder,
     ) -> Result<PutResult, RequestError> {
-        let attempt = |timeout_ms| {
-            let change = WriteOp::Commands(commands.iter().copied().cloned().collect());
-            // A coordinator that lacks the connection's last write must read it first. Otherwise, that write
-            // would override an increment.
-            let options = self.read_options(key);
-            let context =
-                options.session.first().filter(|_| !matches!(commands, [Command::Set { .. }, ..])).cloned();
-            let order = order.clone();
-            let mut put = ClientPut {
-                change,
-                context,
-                read_options: options,
-                order,
-                ..ClientPut::new(key.clone(), None)
-            };
-            put.options.may_share_token = true;
-            put.options.timeout_ms = timeout_ms;
-            if let Some(version) = self.required_version(key) {
-                put.precondition = version.condition.clone();
-                put.covered_by = Some(version.context.clone());
-            }
-            put
-        };
+        let attempt = |timeout_ms| self.put_request(key, commands.iter().copied(), order.clone(), timeout_ms);
         requests::write_patiently(self.handle, attempt).await
+    }
+
+    fn put_request<'c>(
+        &self,
+        key: &Key,
+        commands: impl Iterator<Item = &'c Command>,
+        order: PutOrder,
+        timeout_ms: u32,
+    ) -> ClientPut {
+        let change = WriteOp::Commands(commands.cloned().collect());
+        // A coordinator that lacks the connection's last write must read it first. Otherwise, that write
+        // would override an increment.
+        let options = self.read_options(key);
+        let starts_with_set =
+            matches!(&change, WriteOp::Commands(all) if matches!(all[..], [Command::Set { .. }, ..]));
+        let context = options.session.first().filter(|_| !starts_with_set).cloned();
+        let mut put =
+            ClientPut { change, context, read_options: options, order, ..ClientPut::new(key.clone(), None) };
+        put.options.may_share_token = true;
+        put.options.timeout_ms = timeout_ms;
+        if let Some(version) = self.required_version(key) {
+            put.precondition = version.condition.clone();
+            put.covered_by = Some(version.context.clone());
+        }
+        put
     }
 
     /// Reads a key or its private copy, retrying while the node or the replicas are overloaded.
@@ -625,7 +742,8 @@ impl<'a> Executor<'a> {
     ) -> Result<GetResult, RequestError> {
         let access = self.access(key);
         let Some(order) = access.and_then(|access| access.read_order(projection)) else {
-            return self.get_stored(key, projection).await;
+            let attempt = |timeout_ms| self.get_request(key, projection, timeout_ms);
+            return self.record_get(requests::read_patiently(self.handle, attempt).await);
         };
         let result = Box::pin(self.put(key, &[], order)).await?;
         self.record_put(access, false, &result);
@@ -633,18 +751,29 @@ impl<'a> Executor<'a> {
         Ok(GetResult { context: Bytes::new(), object, owners: 1, validity: Validity::Unordered })
     }
 
-    /// Like [`Self::get`], but ignores the key's private copy.
+    /// Like [`Self::get`], but ignores the key's private copy, and returns the signed context.
     pub(crate) async fn get_stored(
         &self,
         key: &Key,
         projection: Option<&Projection>,
     ) -> Result<GetResult, RequestError> {
-        let ticket = self.access(key).map(|access| access.ticket);
-        let attempt = |timeout_ms| {
-            let options = GetOptions { timeout_ms, ..self.read_options(key) };
-            ClientGet { key: key.clone(), options, projection: projection.cloned(), ticket }
-        };
-        let found = requests::read_patiently(self.handle, attempt).await?;
+        let attempt =
+            |timeout_ms| ClientGet { needs_context: true, ..self.get_request(key, projection, timeout_ms) };
+        self.record_get(requests::read_patiently(self.handle, attempt).await)
+    }
+
+    fn get_request(&self, key: &Key, projection: Option<&Projection>, timeout_ms: u32) -> ClientGet {
+        ClientGet {
+            key: key.clone(),
+            options: GetOptions { timeout_ms, ..self.read_options(key) },
+            projection: projection.cloned(),
+            ticket: self.access(key).map(|access| access.ticket),
+            needs_context: false,
+        }
+    }
+
+    fn record_get(&self, result: Result<GetResult, RequestError>) -> Result<GetResult, RequestError> {
+        let found = result?;
         if let Some(snapshot) = &self.snapshot {
             snapshot.lock().add(found.validity);
         }

@@ -27,6 +27,7 @@ use parking_lot::Mutex;
 
 use crate::error::{Outcome, from_request_error, may_be_stored, partly_applied};
 use crate::executor::Executor;
+use crate::memory::MemoryMark;
 use crate::operation::{KeyOperation, StepGroup};
 use crate::plan::{Derived, Step};
 
@@ -189,6 +190,23 @@ impl Executor<'_> {
         }
     }
 
+    /// Starts to record the times at which the results of gets without locks were current.
+    pub(crate) fn start_snapshot(&mut self) -> MemoryMark {
+        self.snapshot = Some(Mutex::new(Snapshot::default()));
+        self.memory.mark()
+    }
+
+    /// Returns `true` if all results since `start` were current at the same time. Otherwise, releases their memory, and the
+    /// caller must drop them.
+    pub(crate) fn end_snapshot(&mut self, start: MemoryMark) -> bool {
+        let is_consistent =
+            self.snapshot.take().is_some_and(|snapshot| snapshot.into_inner().is_consistent());
+        if !is_consistent {
+            self.forget_replies(start);
+        }
+        is_consistent
+    }
+
     /// Like [`Self::run_groups`], but other clients see the groups run in their order. `purpose` applies if they write.
     pub(crate) async fn run_in_order(
         &mut self,
@@ -203,16 +221,14 @@ impl Executor<'_> {
         let mut work = self.plan_operations(groups);
         let is_read_only = work.operations.iter().all(|operation| !operation.may_write());
         if is_read_only && !work.operations.iter().any(|operation| operation.key().is_strict()) {
-            let mark = self.memory.mark();
-            self.snapshot = Some(Mutex::new(Snapshot::default()));
+            let attempt = self.start_snapshot();
             let is_complete = self.run_operations(&mut work, None, may_defer).await;
-            if self.snapshot.take().is_some_and(|snapshot| snapshot.into_inner().is_consistent()) {
+            if self.end_snapshot(attempt) {
                 return is_complete;
             }
             for operation in &mut work.operations {
                 operation.drop_replies();
             }
-            self.forget_replies(mark);
         }
         if !is_read_only {
             // A deferred read would run after the writes that follow it.

@@ -14,6 +14,7 @@ use bytes::Bytes;
 use gramme_object::{Command, Key, MutationError, Projection, limits};
 use gramme_quorum::PutError;
 use gramme_resp::Reply;
+use smallvec::SmallVec;
 
 use crate::error::is_disk_full;
 use crate::plan::{Action, Step, projection};
@@ -68,7 +69,7 @@ impl<'a> StepGroup<'a> {
 pub(crate) struct KeyOperation<'a> {
     /// The name of the first step's command, for the slow log.
     pub(crate) name: &'static str,
-    pub(crate) steps: Vec<&'a mut Step>,
+    pub(crate) steps: SmallVec<&'a mut Step, 1>,
     /// Whether the steps include an atomic group.
     pub(crate) is_atomic: bool,
     /// The positions in `steps` of each group of several reads, in ascending order.
@@ -98,7 +99,7 @@ impl<'a> KeyOperation<'a> {
         let duration = Duration::ZERO;
         let mut operation = Self {
             name,
-            steps: Vec::new(),
+            steps: SmallVec::new(),
             is_atomic: false,
             read_blocks: Vec::new(),
             is_fence,

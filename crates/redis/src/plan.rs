@@ -101,10 +101,10 @@ impl<S> Plan<S> {
     }
 
     /// Replaces the steps, if the plan has any.
-    pub(crate) fn map_steps<T>(self, map: impl FnOnce(Vec<S>, &Fold) -> Vec<T>) -> Plan<T> {
+    pub(crate) fn map_steps<T>(self, map: impl FnOnce(Vec<S>) -> Vec<T>) -> Plan<T> {
         match self {
             Self::Done(reply) => Plan::Done(reply),
-            Self::Steps(steps, fold) => Plan::Steps(map(steps, &fold), fold),
+            Self::Steps(steps, fold) => Plan::Steps(map(steps), fold),
             Self::Barrier(barrier) => Plan::Barrier(barrier),
             Self::PubSub(command) => Plan::PubSub(command),
         }

@@ -4,8 +4,10 @@
 //! are therefore remembered until it ends. Afterward, only those that the client requested last remain.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::hash::BuildHasher;
 
 use bytes::Bytes;
+use foldhash::fast::FixedState;
 use gramme_object::Key;
 
 /// The number of writes that a connection remembers between batches.
@@ -15,13 +17,30 @@ pub(crate) const MAX_RECENT_WRITES: usize = 64;
 pub(crate) struct RecentWrites {
     batch: BTreeMap<Key, Bytes>,
     /// The writes that outlast their batch, oldest first.
-    kept: VecDeque<(Key, Bytes)>,
+    kept: VecDeque<KeptWrite>,
+}
+
+struct KeptWrite {
+    /// The key's [`fingerprint`], which spares a search the access to the memory of most keys.
+    fingerprint: u64,
+    key: Key,
+    context: Bytes,
+}
+
+fn fingerprint(key: &Key) -> u64 {
+    FixedState::default().hash_one(key)
 }
 
 impl RecentWrites {
     /// Returns the causal context of the last write to `key`.
     pub(crate) fn get(&self, key: &Key) -> Option<&Bytes> {
-        let kept = || self.kept.iter().rfind(|(written, _)| written == key).map(|(_, context)| context);
+        let kept = || {
+            let fingerprint = fingerprint(key);
+            self.kept
+                .iter()
+                .rfind(|write| write.fingerprint == fingerprint && write.key == *key)
+                .map(|write| &write.context)
+        };
         self.batch.get(key).or_else(kept)
     }
 
@@ -36,12 +55,12 @@ impl RecentWrites {
         if self.kept.len() == MAX_RECENT_WRITES {
             self.kept.pop_front();
         }
-        self.kept.push_back((key, context.clone()));
+        self.kept.push_back(KeptWrite { fingerprint: fingerprint(&key), key, context: context.clone() });
     }
 
     pub(crate) fn forget(&mut self, key: &Key) {
         self.batch.remove(key);
-        self.kept.retain(|(written, _)| written != key);
+        self.kept.retain(|write| write.key != *key);
     }
 
     pub(crate) fn end_batch(&mut self) {

@@ -452,12 +452,12 @@ impl Part {
         for QueuedCall { call, words } in block {
             let name = call.name();
             let words = &words[..];
-            let plan = std::mem::replace(&mut call.plan, Reply::Null.into()).map_steps(|steps, fold| {
+            let plan = std::mem::replace(&mut call.plan, Reply::Null.into()).map_steps(|steps| {
                 let keys = steps.iter().map(|step| step.key.clone()).collect();
                 let count = steps.len();
                 for (nth, step) in steps.into_iter().enumerate() {
                     let own = uses.entry(step.key.clone()).or_insert_with(|| Vec::with_capacity(1));
-                    own.push(KeyUse { step, position, name, words, fold: fold.clone(), nth, count });
+                    own.push(KeyUse { step, position, name, words,  nth, count });
                     position += 1;
                 }
                 keys
@@ -534,7 +534,6 @@ struct KeyUse<'a> {
     position: usize,
     name: &'static str,
     words: &'a [Bytes],
-    fold: Fold,
     nth: usize,
     count: usize,
 }
@@ -543,9 +542,6 @@ impl KeyUse<'_> {
     /// Returns the command that performs only this step.
     fn command(&self) -> Vec<Bytes> {
         match self.fold {
-            Fold::Sets(_) => {
-                vec![Bytes::from_static(b"smembers"), Bytes::copy_from_slice(self.step.key.key())]
-            }
             Fold::First | Fold::Sum | Fold::Array | Fold::Popped(_) => {
                 single_key_command(self.words, self.nth, self.count)
             }

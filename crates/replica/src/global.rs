@@ -55,6 +55,7 @@ impl GlobalStep<'_> {
             }
         });
         loop {
+            self.cluster.steps += 1;
             self.for_each_shard(|cluster, shard| shard.run_until_idle(cluster));
             match self.next_task() {
                 Some(GlobalTask::Input(input)) => self.on_input(input),

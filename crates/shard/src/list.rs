@@ -76,7 +76,8 @@ impl ShardContext<'_> {
             (ListStep::Objects, _) | (ListStep::Confirm(_), None) => self.continue_listing(scan),
             (ListStep::Draft, None) => self.reject_listing(&scan, ReplicaStatus::IndexBuilding),
             (ListStep::Draft | ListStep::Confirm(_), Some((directory, key))) => {
-                self.list_names(scan, directory, &key); }
+                self.list_names(scan, directory, &key);
+            }
         }
     }
 

@@ -78,7 +78,7 @@ impl ShardContext<'_> {
     }
 
     /// Reports the Merkle leaf digests that a coordinator requests from this shard, and passes the rest of the request
-    /// on to the next shard. An ordered key that `is_busy` gets no digest.
+    /// on to the next shard. An ordered key that `is_busy` gets no digest, and neither does a staged key that must be durable.
     pub fn on_read_digests(
         &mut self,
         from: NodeId,
@@ -86,16 +86,19 @@ impl ShardContext<'_> {
         request: ReadDigests,
         is_busy: impl Fn(&Self, &HashedKey) -> bool,
     ) {
-        let ReadDigests { layout, offset, mut hashes, ordered_keys } = request;
+        let ReadDigests { layout, offset, mut hashes, ordered_keys, durable_keys } = request;
         let (first, last) = self.cx.shard_range.range();
         let is_same_layout = layout == self.cluster.map.layout().id();
         let mut ordered_keys = ordered_keys.into_iter();
+        let mut durable_keys = durable_keys.into_iter();
         let digest = |hash: &u64| {
             let hash = KeyHash(*hash);
             let partition = self.cluster.map.layout().partition_of(hash);
-            let ordered = ordered_keys.next().flatten();
-            let ordered = ordered.map(|key| HashedKey { namespace: Namespace::Data, partition, hash, key });
-            let is_usable = is_same_layout && !ordered.is_some_and(|hashed_key| is_busy(self, &hashed_key));
+            let hashed = |key| HashedKey { namespace: Namespace::Data, partition, hash, key };
+            let (ordered, durable) = (ordered_keys.next().flatten(), durable_keys.next().flatten());
+            let is_usable = is_same_layout
+                && !ordered.is_some_and(|key| is_busy(self, &hashed(key)))
+                && !durable.is_some_and(|key| self.store.is_staged(self.cx, &hashed(key)));
             self.store.eligible_leaf_digest(hash).filter(|_| is_usable)
         };
         let digests: Vec<_> =
@@ -103,8 +106,9 @@ impl ShardContext<'_> {
         if digests.len() < hashes.len() {
             let offset = offset.saturating_add(digests.len() as u32);
             let hashes = hashes.split_off(digests.len());
-            let ordered_keys = ordered_keys.collect();
-            let message = PeerMessage::ReadDigests(ReadDigests { layout, offset, hashes, ordered_keys });
+            let (ordered_keys, durable_keys) = (ordered_keys.collect(), durable_keys.collect());
+            let message =
+                PeerMessage::ReadDigests(ReadDigests { layout, offset, hashes, ordered_keys, durable_keys });
             let shard = shard_for(self.cx.shard_range.depth, id, &message);
             self.cx.forward_to_shard(shard, Input::Message { from, id, message });
         }

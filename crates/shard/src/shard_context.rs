@@ -3,7 +3,7 @@
 use gramme_api::{BucketDurability, GetResult, Validity};
 use gramme_base::planted;
 use gramme_cluster::ClusterState;
-use gramme_object::{ConflictResolution, Key, ReadObject};
+use gramme_object::{ConflictResolution, Key, ReadObject, VisibleObject};
 use gramme_quorum::{ActorEpoch, GetError, ReplicaError};
 use gramme_ring::change::LayoutId;
 use gramme_ring::{NodeId, PartitionId};
@@ -32,16 +32,27 @@ impl ShardContext<'_> {
         owners: u8,
         age_us: u64,
     ) -> Result<GetResult, GetError> {
+        let object = self.visible(key, object, allow_mult, age_us)?;
+        let context = self.cx.config.signing_keys.sign(key, object.context());
+        Ok(GetResult { context, object, owners, validity: Validity::Unordered })
+    }
+
+    /// Returns a key as a reader saw it `age_us` microseconds ago.
+    #[inline]
+    pub fn visible(
+        &self,
+        key: &Key,
+        object: ReadObject,
+        allow_mult: bool,
+        age_us: u64,
+    ) -> Result<VisibleObject, GetError> {
         let now_us = self.cx.now.wall_clock_us;
         let time = self
             .cluster
             .clock
             .time(self.cx.now)
             .earlier_by(now_us / 1_000 - now_us.saturating_sub(age_us) / 1_000);
-        let object =
-            object.visible(ConflictResolution::for_key(key, allow_mult), time).ok_or(GetError::ClockSkew)?;
-        let context = self.cx.config.signing_keys.sign(key, object.context());
-        Ok(GetResult { context, object, owners, validity: Validity::Unordered })
+        object.visible(ConflictResolution::for_key(key, allow_mult), time).ok_or(GetError::ClockSkew)
     }
 
     /// Returns `true` if this node can be a fallback for `partition`: it is a member, not an owner, and not

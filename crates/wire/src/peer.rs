@@ -97,6 +97,8 @@ messages! {
         ;
         /// For each hash, the key if the sender takes the recipient for its coordinator. It may be shorter than `hashes`.
         pub ordered_keys: Vec<Option<Key>> => SECOND,
+        /// For each hash, the key if its state must be durable. It may be shorter than `hashes`.
+        pub durable_keys: Vec<Option<Key>> => SECOND,
     }
 
     /// One shard's reply to [`ReadDigests`].
@@ -104,7 +106,7 @@ messages! {
         /// The index of the first hash that this reply answers.
         pub offset: u32,
         /// The digest of each leaf, or `None` if the sender's replica does not count toward quorums, or the key is
-        /// [busy](ReplicaStatus::Busy).
+        /// [busy](ReplicaStatus::Busy), or not as durable as requested.
         pub digests: Vec<Option<u128>>,
     }
 
@@ -236,6 +238,10 @@ messages! {
         /// The owners that cannot coordinate the put, so that the recipient must not defer to them.
         pub skipped: Vec<NodeId>,
         pub put: Put,
+        ;
+        /// The digest of the key's Merkle leaf at the sender, if its replica counts toward quorums, and the key is durable there.
+        /// It can take the place of the put's read.
+        pub leaf_digest: Option<u128> => SECOND,
     }
 
     /// The result of an acknowledged put, before the node that serves the client signs its context.

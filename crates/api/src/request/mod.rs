@@ -45,10 +45,7 @@ pub enum ClientRequest {
     Range(Box<gramme_wire::client::RangeQuery>),
     /// Reads a key or a page of a key group once it has changed.
     Watch(Box<ClientWatch>),
-    /// Lists one page of the keys of a bucket type, in hash order.
-    ///
-    /// The listing is weakly consistent, because only one owner of each partition is queried. It is
-    /// expensive, because every row of the partition is read.
+    /// Lists one page of the keys of a bucket or bucket type, in hash order.
     ListKeys(ClientListKeys),
     /// Reads one page of the items of a secondary index.
     IndexQuery(Box<gramme_index::Query>),

@@ -23,6 +23,8 @@ pub struct ClientGet {
     pub projection: Option<Projection>,
     /// The client's lock on the key.
     pub ticket: Option<peer::LockTicket>,
+    /// Whether the client uses [`GetResult::context`]. If not, it may be empty.
+    pub needs_context: bool,
 }
 
 /// A client request to list one page of keys from a quorum of their owners.
@@ -72,7 +74,7 @@ impl ClientGet {
     /// Creates a request to read `key`.
     #[must_use]
     pub const fn new(key: Key, options: GetOptions) -> Self {
-        Self { key, options, projection: None, ticket: None }
+        Self { key, options, projection: None, ticket: None, needs_context: true }
     }
 }
 

@@ -363,7 +363,7 @@ impl Coordinator {
             // The key may have another coordinator by now.
             let hashed_key = local.cluster.map.hash_key(put.key.clone());
             match self.dedup.is_forwarded(put_id) {
-                true => self.accept_forward(local, put_id, hashed_key, put, &[]),
+                true => self.accept_forward(local, put_id, hashed_key, put, &[], None),
                 false => self.route_put(local, put_id, hashed_key, put),
             }
         }

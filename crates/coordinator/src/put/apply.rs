@@ -38,9 +38,9 @@ impl CurrentValue {
         Self { object, agreeing_owners: if get.replicas_agree() { get.owners_responded() } else { 0 } }
     }
 
-    /// Returns the local state of a key that another owner has confirmed, but may not have synced.
-    pub(crate) const fn confirmed(object: Object) -> Self {
-        Self { object, agreeing_owners: 1 }
+    /// Returns the local state of a key that a local get has confirmed. `agreeing_owners` are known to have stored it durably.
+    pub(crate) const fn confirmed(object: Object, agreeing_owners: u8) -> Self {
+        Self { object, agreeing_owners }
     }
 
     pub(super) fn of_copy(copy: &PrivateCopy) -> Self {

@@ -28,6 +28,7 @@ use crate::Coordinator;
 use crate::dedup::PutId;
 use crate::forward::not_coordinator;
 use crate::get::MAX_SESSION_CONTEXTS;
+use crate::local_get::Witness;
 use crate::table::Entry;
 
 /// The maximum number of puts in a batch.
@@ -80,16 +81,18 @@ impl BatchLimits {
 }
 
 impl Coordinator {
-    /// Starts a put that this node can coordinate, unless it must wait for a lock or in its key's queue.
+    /// Starts a put that this node can coordinate, unless it must wait for a lock or in its key's queue. A put that waits
+    /// loses its `witness`.
     pub(crate) fn start_or_queue_put(
         &mut self,
         local: &mut ShardContext<'_>,
         put_id: PutId,
         hashed_key: HashedKey,
         put: Put,
+        witness: Option<Witness>,
     ) {
         if !put.key.is_crdt() {
-            return self.start_put(local, put_id, hashed_key, put);
+            return self.start_put(local, put_id, hashed_key, put, witness);
         }
         let cx = &mut *local.cx;
         if self.is_overloaded_for(cx, &put.order) {
@@ -102,7 +105,7 @@ impl Coordinator {
                 self.complete(cx, put_id, Ok(PutOutput::default()));
             }
         } else if let Some(put) = self.put_queues.enter(cx, &self.memory, put_id, put) {
-            self.start_put(local, put_id, hashed_key, put);
+            self.start_put(local, put_id, hashed_key, put, witness);
         }
     }
 

@@ -117,7 +117,8 @@ impl Selector {
                 }
                 ranges.push(crate::sorted_set::window(ranks, is_reversed, size(offset), size(limit)));
             }
-            Self::Rank(ref name) => single.extend(layers.rank(name).map(|(rank, _)| rank)),
+            // The member is found by its name.
+            Self::Rank(_) => {}
             Self::Sample { count, .. } if size(count.unsigned_abs()) > MAX_SELECTED_MEMBERS => return None,
             Self::Sample { count, seed } => single = random_ranks(layers.len(), count, seed),
             Self::Page { cursor, count } => {
@@ -180,6 +181,13 @@ impl Object {
             }
         }
         let mut entries: BTreeMap<&[u8], _> = projection.names.iter().map(|name| (&name[..], None)).collect();
+        for selector in &projection.selectors {
+            if let Selector::Rank(name) = selector
+                && let Some(((rank, _), member)) = layers.rank(name).zip(layers.find(name))
+            {
+                entries.insert(name, Some((rank, member.entry)));
+            }
+        }
         for range in ranges {
             for (rank, member) in range.clone().zip(layers.range(range)) {
                 entries.insert(entry_name(member.entry), Some((rank, member.entry)));

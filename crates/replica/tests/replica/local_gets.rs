@@ -85,7 +85,7 @@ fn reply(harness: &mut Harness, id: RequestId, offset: u32, digests: Vec<Option<
 fn reported_digest(harness: &mut Harness, layout: LayoutId) -> Option<u128> {
     let hashes = vec![PARTITIONER.hash(key().as_bytes()).0];
     let message =
-        PeerMessage::ReadDigests(ReadDigests { layout, offset: 0, hashes, ordered_keys: Vec::new() });
+        PeerMessage::ReadDigests(ReadDigests { durable_keys: Vec::new(), layout, offset: 0, hashes, ordered_keys: Vec::new() });
     harness.step(Input::Message { from: C, id: RequestId(2), message });
     let Some((.., PeerMessage::ReadDigestsReply(reply))) = harness.sent.pop() else { panic!("no reply") };
     reply.digests[0]

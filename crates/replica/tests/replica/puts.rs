@@ -236,7 +236,7 @@ fn owner_coordinates_forwarded_put_once() {
         options(),
         GetOptions::default(),
     );
-    let forward = Forward {
+    let forward = Forward { leaf_digest: None,
         header: harness.header(),
         origin: 2,
         boot: 1,

@@ -84,7 +84,7 @@ impl Owner {
         let request = self.now;
         let timestamp = Timestamp(0);
         let forward =
-            Forward { header, origin: from.0, boot: 1, request, timestamp, owner, skipped: Vec::new(), put };
+            Forward { leaf_digest: None, header, origin: from.0, boot: 1, request, timestamp, owner, skipped: Vec::new(), put };
         self.step(Input::Message {
             from,
             id: RequestId(5),

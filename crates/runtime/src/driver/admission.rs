@@ -137,8 +137,8 @@ impl Admission {
         Some(RequestPermit::Running { _permit: permit, _load: load })
     }
 
-    /// Like [`Self::admit`], for a get or put whose timeout starts only when it is admitted.
-    pub(super) async fn admit_patient(
+    /// Like [`Self::admit_patient`], but returns `None` instead of waiting. The holder of a lock never waits.
+    pub(super) fn try_admit_patient(
         &self,
         shard: usize,
         client: &ClientId,
@@ -148,6 +148,14 @@ impl Admission {
         if request.has_ticket() {
             return Some(RequestPermit::Locked { _load: load });
         }
+        let share = self.patient.try_acquire(client.clone(), 1)?;
+        let permit = self.shards[shard].running.try_acquire(client.clone(), 1)?;
+        Some(RequestPermit::Patient { _share: share, _permit: permit, _load: load })
+    }
+
+    /// Like [`Self::admit`], for a get or put whose timeout starts only when it is admitted.
+    pub(super) async fn admit_patient(&self, shard: usize, client: &ClientId) -> Option<RequestPermit> {
+        let load = LoadGuard::new(&self.load);
         let mut timeout_ms = MAX_PATIENT_WAIT_MS + MIN_RUN_TIMEOUT_MS;
         let share = self.acquire(&self.patient, client, &mut timeout_ms).await?;
         let permit = self.acquire(&self.shards[shard].running, client, &mut timeout_ms).await?;
@@ -209,7 +217,7 @@ impl Attempts {
 
     /// Waits until the next attempt is due. Returns `false` if there must be none.
     pub(super) async fn back_off(&mut self) -> bool {
-        if self.retries == MAX_BUSY_RETRIES {
+        if self.retries == MAX_BUSY_RETRIES || self.timeout_ms < MIN_RUN_TIMEOUT_MS {
             return false;
         }
         self.retries += 1;
@@ -290,7 +298,7 @@ mod tests {
     async fn patient_requests_use_quarter_of_limit_and_wait_for_minute() {
         let admission = Admission::new(48, 1, 1);
         let client = user("a");
-        let admit = || admission.admit_patient(0, &client, &ClientRequest::Status);
+        let admit = || admission.admit_patient(0, &client);
         let running = Vec::from_iter(std::iter::from_fn(|| admit().now_or_never().flatten()));
         assert_eq!(running.len(), 12);
         let started_at = Instant::now();

@@ -17,7 +17,7 @@ use gramme_connections::reservation::ClientMemory;
 use gramme_connections::{ClientId, PauseSignal, turns};
 use gramme_object::REDIS_TYPE;
 use gramme_pubsub::Broker;
-use gramme_quorum::{DEFAULT_TIMEOUT_MS, GetError, PutError, RetryClass};
+use gramme_quorum::{GetError, PutError};
 use gramme_replica::{ClientRoutes, Replica};
 use gramme_ring::NodeId;
 use gramme_wire::client::RingReply;
@@ -25,14 +25,14 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use super::admission::{Admission, Attempts};
+use super::admission::{Admission, RequestPermit};
 use super::disk::Commits;
 use super::disk_monitor::DiskMonitor;
 use super::erase::Eraser;
 use super::frames::MessageQueues;
 use super::peers::PeerSnapshot;
 use super::read_queue::ReadPools;
-use super::request_queue::{self, Completion, RequestQueue};
+use super::request_queue::{RequestQueue, Requests};
 use super::scripts::ScriptRunner;
 use super::slow_requests::Subject;
 use super::stop::StopProgress;
@@ -473,10 +473,9 @@ impl Handle {
         if let Some(connection) = &self.connection {
             connection.set_has_started(true);
         }
-        let response =
-            request_queue::send_request(&self.queues.workers, shard, request, permit, self.interface)
-                .await?
-                .response;
+        let mut requests = self.requests();
+        self.send(&mut requests, shard, request, 0, Some(permit));
+        let response = requests.next().await.response?;
         if let Some((subject, started_at)) = subject {
             subject.observe(
                 &self.shared,
@@ -492,64 +491,38 @@ impl Handle {
         Some(response)
     }
 
-    /// Sends a get or put for a client that states no timeout and cannot retry it, as in a Redis pipeline.
-    ///
-    /// The request waits for admission for up to a minute. It then keeps its permit while it is retried because its
-    /// coordinator or replicas are overloaded. `attempt` creates the request from the rest of the default timeout, in
-    /// milliseconds.
-    pub(crate) async fn request_patiently(&self, attempt: impl Fn(u32) -> ClientRequest) -> Option<Response> {
-        let response = self.complete_patiently(attempt).await?.response;
-        turns::yield_if_due().await;
-        Some(response)
+    pub(super) fn admission(&self) -> &Admission {
+        &self.queues.admission
     }
 
-    /// Like [`Self::request_patiently`], but also returns the request's permit.
-    pub(super) async fn complete_patiently(
+    pub(super) fn shard_of(&self, request: &ClientRequest) -> usize {
+        self.queues.replica.shard_of(request)
+    }
+
+    /// Creates an empty set of requests in flight.
+    pub(super) fn requests(&self) -> Requests {
+        Requests::new(self.interface)
+    }
+
+    /// Queues a request for `shard`, and adds it to `requests`.
+    pub(super) fn send(
         &self,
-        attempt: impl Fn(u32) -> ClientRequest,
-    ) -> Option<Completion> {
-        let mut request = attempt(DEFAULT_TIMEOUT_MS);
-        let operation = Operation::from_request(&request);
-        let shard = self.queues.replica.shard_of(&request);
-        let Some(mut permit) = self.queues.admission.admit_patient(shard, &self.client_id, &request).await
-        else {
-            self.shared.record_retries_exhausted(operation);
-            return Some(Completion { response: self.reject(&request), permit: None });
-        };
-        let mut attempts = Attempts::start();
-        loop {
-            let sent =
-                request_queue::send_request(&self.queues.workers, shard, request, permit, self.interface)
-                    .await?;
-            // An overloaded node has not started the write.
-            match &sent.response {
-                Response::Get(Err(error)) if error.is_overload() => {}
-                Response::Put(Err(error)) | Response::Lock(Err(error))
-                    if error.retry_class() == RetryClass::Overloaded => {}
-                _ => return Some(sent),
-            }
-            if !attempts.back_off().await {
-                self.shared.record_retries_exhausted(operation);
-                return Some(sent);
-            }
-            request = attempt(attempts.timeout_ms);
-            permit = sent.permit?;
-        }
+        requests: &mut Requests,
+        shard: usize,
+        request: ClientRequest,
+        position: usize,
+        permit: Option<RequestPermit>,
+    ) {
+        requests.send(&self.queues.workers, shard, request, position, permit);
     }
 
     /// Sends a request that needs no admission, and whose response does not matter.
     pub(super) fn notify(&self, request: ClientRequest) {
-        request_queue::enqueue(
-            &self.queues.workers,
-            self.queues.replica.shard_of(&request),
-            request,
-            None,
-            None,
-        );
+        self.send(&mut Requests::new(None), self.shard_of(&request), request, 0, None);
     }
 
     /// Counts a request that was not admitted, and returns its response.
-    fn reject(&self, request: &ClientRequest) -> Response {
+    pub(super) fn reject(&self, request: &ClientRequest) -> Response {
         let response = match request {
             ClientRequest::ListKeys(_) => {
                 self.shared.rejections.record(Rejection::Listings, &self.client_id);

@@ -8,8 +8,9 @@ use gramme_object::Key;
 use gramme_wire::peer::{LockMode, LockTicket};
 use parking_lot::Mutex;
 
-use super::Handle;
 use super::admission::RequestPermit;
+use super::request_queue::Completion;
+use super::{Batch, Handle};
 use crate::requests::RequestError;
 
 /// The locks on some keys, which are identified by their position in the request. Dropping it releases those that remain.
@@ -55,14 +56,13 @@ impl HeldLocks {
         purpose: LockPurpose,
     ) -> Result<Self, RequestError> {
         let attempt =
-            |timeout_ms| ClientRequest::Lock(ClientLock { keys: Arc::clone(&keys), purpose, timeout_ms });
-        let completion =
-            handle.complete_patiently(attempt).await.ok_or(RequestError::ShuttingDown { is_write: false })?;
-        let Response::Lock(result) = completion.response else {
-            unreachable!("a request has a response of its own kind")
+            |_, timeout_ms| ClientRequest::Lock(ClientLock { keys: Arc::clone(&keys), purpose, timeout_ms });
+        let completion = Batch::new(&handle, 1).next_completion(attempt).await;
+        let Some(Completion { response: Some(Response::Lock(result)), permit, .. }) = completion else {
+            return Err(RequestError::ShuttingDown { is_write: false });
         };
         let LockGrant { set, turn, tickets } = result.map_err(RequestError::Put)?;
-        let permit = completion.permit.filter(|_| tickets.iter().any(Option::is_some));
+        let permit = permit.filter(|_| tickets.iter().any(Option::is_some));
         Ok(Self { handle, set, turn, tickets: Mutex::new(tickets), permit })
     }
 

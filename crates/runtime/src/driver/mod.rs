@@ -6,6 +6,7 @@
 //! One wakeup therefore serves many requests.
 
 mod admission;
+mod batch;
 mod check_pace;
 mod disk;
 mod disk_monitor;
@@ -29,6 +30,7 @@ mod tests;
 mod watchdog;
 mod worker;
 
+pub use batch::Batch;
 pub use gramme_connections::ClientId;
 pub use handle::{Handle, Shared, StatsSnapshot};
 pub use locks::HeldLocks;

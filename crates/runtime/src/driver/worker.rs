@@ -637,7 +637,7 @@ impl ShardIoState {
             }
         }
         let interface = match &requester {
-            Requester::Local(reply) => reply.interface,
+            Requester::Local(reply) => reply.interface(),
             Requester::Native(_) => Some(Interface::Native),
         };
         // The time for which a watch waits is not latency.

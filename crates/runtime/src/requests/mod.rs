@@ -3,8 +3,8 @@
 mod objects;
 
 pub use objects::{
-    RequestError, index_page, keys_page, range, read, read_patiently, watch_key, watch_page, write,
-    write_patiently,
+    RequestError, get_result, index_page, keys_page, put_result, range, read, read_patiently, watch_key,
+    watch_page, write, write_patiently,
 };
 
 /// The maximum timeout of a request, in milliseconds.

@@ -8,7 +8,7 @@ use gramme_object::{Key, Precondition, PreconditionFailed};
 use gramme_quorum::{GetError, PutError};
 use gramme_wire::client::RangeQuery;
 
-use crate::driver::Handle;
+use crate::driver::{Batch, Handle};
 
 /// Error returned when a read, write, listing or backup request fails.
 #[derive(Debug)]
@@ -37,7 +37,7 @@ pub async fn read_patiently(
     handle: &Handle,
     attempt: impl Fn(u32) -> ClientGet,
 ) -> Result<GetResult, RequestError> {
-    get_result(handle.request_patiently(move |timeout_ms| ClientRequest::Get(attempt(timeout_ms))).await)
+    get_result(request_patiently(handle, move |timeout_ms| ClientRequest::Get(attempt(timeout_ms))).await)
 }
 
 /// Reads a key once it differs from the state that `precondition` describes, or after `wait_ms` milliseconds.
@@ -59,7 +59,12 @@ pub async fn watch_key(
     get_result(handle.request(ClientRequest::Watch(Box::new(watch))).await)
 }
 
-fn get_result(response: Option<Response>) -> Result<GetResult, RequestError> {
+async fn request_patiently(handle: &Handle, attempt: impl Fn(u32) -> ClientRequest) -> Option<Response> {
+    Batch::new(handle, 1).next(move |_, timeout_ms| attempt(timeout_ms)).await?.1
+}
+
+/// Returns the result in the response to a get. There is no response if the node is shutting down.
+pub fn get_result(response: Option<Response>) -> Result<GetResult, RequestError> {
     match response {
         Some(Response::Get(result)) => result.map_err(RequestError::Get),
         _ => Err(RequestError::ShuttingDown { is_write: false }),
@@ -77,11 +82,12 @@ pub async fn write_patiently(
     attempt: impl Fn(u32) -> ClientPut,
 ) -> Result<PutResult, RequestError> {
     put_result(
-        handle.request_patiently(move |timeout_ms| ClientRequest::Put(Box::new(attempt(timeout_ms)))).await,
+        request_patiently(handle, move |timeout_ms| ClientRequest::Put(Box::new(attempt(timeout_ms)))).await,
     )
 }
 
-fn put_result(response: Option<Response>) -> Result<PutResult, RequestError> {
+/// Returns the result in the response to a put. There is no response if the node is shutting down.
+pub fn put_result(response: Option<Response>) -> Result<PutResult, RequestError> {
     match response {
         Some(Response::Put(result)) => result.map_err(RequestError::Put),
         _ => Err(RequestError::ShuttingDown { is_write: true }),

@@ -35,10 +35,9 @@ use bytes::Bytes;
 use foldhash::fast::FixedState;
 use gramme_api::{HashedKey, Namespace};
 use gramme_base::debug_panic;
+use gramme_object::Object;
 use gramme_step::{BatchSeq, CachedObject, Instant, KeyOp, Table};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
-
-use super::decode_cached;
 
 /// The number of hash tables. A table moves all its entries when it grows, which would stall the worker if it
 /// had millions.
@@ -55,7 +54,7 @@ const VERSION_OVERHEAD_BYTES: usize = 128;
 const MAX_SKIPPED_ENTRIES: usize = 64;
 /// The most by which one step shrinks the working set after its limit was lowered. More would stall the worker.
 const MAX_SHRINK_BYTES: u64 = 16 << 20;
-/// The number of recently changed entries that may still share their memory with a message. A key that is written
+/// The number of recently changed large entries that may still share their memory with a message. A key that is written
 /// constantly is then not copied for each write.
 const MAX_ATTACHED_ENTRIES: usize = 16;
 /// The number of packed rows that also keep their decoded object, which does not count toward the limit in bytes.
@@ -136,8 +135,16 @@ struct UnpackedRow {
 }
 
 impl Row {
-    fn attached(hashed_key: HashedKey, cached: CachedObject) -> Self {
-        Self::Unpacked(Box::new(UnpackedRow { hashed_key, cached, is_attached: true }))
+    /// Creates a row that is packed if it is small, and otherwise attached.
+    fn new(hashed_key: HashedKey, cached: CachedObject) -> Self {
+        match can_pack(&hashed_key, &cached) {
+            true => {
+                let key = hashed_key.key.as_bytes();
+                let buffer = Bytes::from([&key[..], &cached.stored.head()[..]].concat());
+                Self::Packed { buffer, key_len: key.len() as u32, decoded: None }
+            }
+            false => Self::Unpacked(Box::new(UnpackedRow { hashed_key, cached, is_attached: true })),
+        }
     }
 
     fn has_key(&self, hashed_key: &HashedKey) -> bool {
@@ -164,7 +171,7 @@ impl Row {
         }
     }
 
-    /// Moves the row and its key to new allocations that hold nothing else, and packs the row if it is small.
+    /// Moves the row and its key to new allocations that hold nothing else.
     fn reallocate(&mut self) {
         match self {
             Self::Packed { buffer, decoded, .. } => {
@@ -173,12 +180,6 @@ impl Row {
             }
             // The row is attached again once it is durable.
             Self::Unpacked(row) if row.cached.staged.is_some() => {}
-            Self::Unpacked(row) if can_pack(&row.hashed_key, &row.cached) => {
-                let key = row.hashed_key.key.as_bytes();
-                let key_len = key.len() as u32;
-                let buffer = Bytes::from([&key[..], &row.cached.stored.head()[..]].concat());
-                *self = Self::Packed { buffer, key_len, decoded: None };
-            }
             Self::Unpacked(row) => {
                 let hashed_key = HashedKey { key: row.hashed_key.key.detached(), ..row.hashed_key };
                 let mut moved =
@@ -350,7 +351,15 @@ impl WorkingSet {
         if let Row::Packed { buffer, key_len, decoded } = &mut entry.row
             && decoded.is_none()
         {
-            *decoded = decode_cached(buffer.slice(*key_len as usize..).into()).ok().map(Box::new);
+            let stored = buffer.slice(*key_len as usize..);
+            *decoded = unpack(&stored).map(|object| {
+                Box::new(CachedObject {
+                    object: Arc::new(object),
+                    stored: stored.into(),
+                    digest: None,
+                    staged: None,
+                })
+            });
             self.decoded.push_back(id);
         }
         let Some(usage) = entry.row.decoded().map(|cached| Usage::new(cached, is_foreground)) else {
@@ -369,6 +378,20 @@ impl WorkingSet {
             self.enqueue(id, entry.row, tier, entry.bytes);
         }
         true
+    }
+
+    /// Returns the object of a packed row, and records the use. Keeps no decoded copy, which a single read would not use.
+    fn read_packed(&mut self, hashed_key: &HashedKey) -> Option<Object> {
+        let id = self.id_of(hashed_key);
+        let entry = self.entries.get_mut(id).filter(|entry| entry.row.has_key(hashed_key))?;
+        let Row::Packed { buffer, key_len, .. } = &entry.row else { return None };
+        let object = unpack(&buffer.slice(*key_len as usize..))?;
+        // `open` moves such an entry to another tier.
+        if entry.tier == Tier::New && object.has_value() {
+            return None;
+        }
+        entry.is_used = true;
+        Some(object)
     }
 
     /// Returns the tier for a key in which an operation has found a value.
@@ -410,23 +433,20 @@ impl WorkingSet {
             self.remove(id);
             return;
         };
+        let row = Row::new(hashed_key, cached);
+        let is_attached = |entry: &Entry| matches!(&entry.row, Row::Unpacked(row) if row.is_attached);
+        if matches!(row, Row::Unpacked(_)) && !self.entries.get(id).is_some_and(is_attached) {
+            self.attached.push_back(id);
+        }
         let Some(entry) = self.entries.get_mut(id).filter(|_| current == Some(tier)) else {
             self.remove(id);
-            self.attached.push_back(id);
-            return self.enqueue(id, Row::attached(hashed_key, cached), tier, bytes);
+            return self.enqueue(id, row, tier, bytes);
         };
         let queue = &mut self.queues[tier as usize];
         queue.bytes = queue.bytes + u64::from(bytes) - u64::from(entry.bytes);
         entry.bytes = bytes;
         entry.is_used |= usage != Usage::Background;
-        if let Row::Unpacked(row) = &mut entry.row
-            && row.is_attached
-        {
-            row.cached = cached;
-        } else {
-            entry.row = Row::attached(hashed_key, cached);
-            self.attached.push_back(id);
-        }
+        entry.row = row;
     }
 
     /// Reduces all but the most recently changed or decoded entries to the memory for which they are counted.
@@ -646,6 +666,11 @@ impl ObjectCache {
         }
     }
 
+    /// Returns the durable state of a key for a foreground read, if its row is packed.
+    pub(super) fn read_packed(&mut self, hashed_key: &HashedKey) -> Option<Object> {
+        if self.pending.contains_key(hashed_key) { None } else { self.working_set.read_packed(hashed_key) }
+    }
+
     /// Makes a packed row available to [`Self::cached`] for the rest of this step.
     pub(super) fn decode(&mut self, hashed_key: &HashedKey) {
         self.working_set.open(hashed_key, false);
@@ -732,6 +757,11 @@ impl ObjectCache {
 /// Returns the size of a collection that a staged write keeps in memory, although its batch has only the new layers.
 fn pinned_bytes_of(cached: &CachedObject) -> u64 {
     if cached.stored.has_layers() && cached.staged.is_some() { cached.stored.len() as u64 } else { 0 }
+}
+
+/// Decodes a packed row. Returns `None` if its memory is corrupt.
+fn unpack(stored: &Bytes) -> Option<Object> {
+    if stored.is_empty() { Some(Object::new()) } else { Object::decode_again(stored).ok() }
 }
 
 fn can_pack(hashed_key: &HashedKey, cached: &CachedObject) -> bool {
@@ -1045,7 +1075,7 @@ mod tests {
             let message = Bytes::from([&name.key.as_bytes()[..], &encoded[..]].concat());
             let key_bytes = name.key.as_bytes().len();
             let key = Key::from_bytes(message.slice(..key_bytes)).expect("a key");
-            let received = decode_cached(message.slice(key_bytes..).into()).expect("an object");
+            let received = crate::store::decode_cached(message.slice(key_bytes..).into()).expect("an object");
             let mut cache = ObjectCache::new(1);
             cache.insert(&HashedKey { key, ..name }, received, true);
             use_other_keys(&mut cache);

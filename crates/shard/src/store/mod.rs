@@ -316,6 +316,13 @@ impl ShardStore {
         self.cache.cached(hashed_key)
     }
 
+    /// Returns the durable state of a small, cached key, at a lower cost than [`Self::load_for_request`].
+    pub fn read_packed(&mut self, cx: &mut StepContext, hashed_key: &HashedKey) -> Option<Object> {
+        let object = self.cache.read_packed(hashed_key)?;
+        cx.stats.object_cache_hits += 1;
+        Some(object)
+    }
+
     /// Loads a key for the rest of this step if that needs no disk read, and returns its newest state.
     pub fn load_if_cached(&mut self, hashed_key: &HashedKey) -> Option<&CachedObject> {
         self.cache.decode(hashed_key);
