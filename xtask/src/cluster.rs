@@ -171,6 +171,7 @@ impl Args {
         }
         build("gramme-client", &["--example", "files"], self.release)?;
         build("gramme-client", &["--example", "cart"], self.release)?;
+        build("gramme-benchmarks", &["--bin", "gramme-benchmarks"], false)?;
         let sim = build("gramme-sim", &["--bin", "gramme-sim"], self.release)?;
         parameters.push(path_parameter("EXAMPLES", &sim.with_file_name("examples"))?);
         Ok(parameters)

@@ -113,8 +113,8 @@ fn measure(task: &str, args: &[String]) -> anyhow::Result<()> {
     let program = if args.iter().any(|arg| arg == "--test-build") {
         // The test build includes the package. Other measurements do not need the rest of that build.
         run::build(PACKAGE, &["--bin", PACKAGE], false)?
-    } else if task == "endurance" {
-        // Its clients run in that process, and would otherwise use more CPU time than the nodes.
+    } else if task == "endurance" || args.iter().any(|arg| arg == "commands") {
+        // The clients run in that process, and would otherwise use more CPU time than the nodes.
         run::build_as(PACKAGE, &["--bin", PACKAGE], "release")?
     } else {
         run::cargo(&["build", "--locked", "--profile", run::CI_PROFILE, "--package", PACKAGE])?;

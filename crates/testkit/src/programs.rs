@@ -19,6 +19,11 @@ pub fn simulator() -> PathBuf {
     example("").with_file_name("gramme-sim")
 }
 
+/// Returns the path of the program behind `cargo xtask bench`.
+pub fn benchmarks() -> PathBuf {
+    locate("CLUSTER_TEST_BENCHMARKS", "gramme-benchmarks")
+}
+
 /// Returns the path in `variable`, or else that of `name` in the output directory of the test's Cargo profile.
 fn locate(variable: &str, name: &str) -> PathBuf {
     // Cargo writes a test to `PROFILE/build/PACKAGE/HASH/out`.

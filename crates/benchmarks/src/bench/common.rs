@@ -88,11 +88,13 @@ pub(super) fn thread_cpu_times(processes: &[u32]) -> anyhow::Result<BTreeMap<(u3
     for &process in processes {
         for thread in fs::read_dir(format!("/proc/{process}/task"))? {
             let path = thread?.path();
-            let times = fs::read_to_string(path.join("schedstat"))?;
+            // The thread may have exited since the directory was read.
+            let Ok(times) = fs::read_to_string(path.join("schedstat")) else { continue };
             let used = times.split_whitespace().next().context("schedstat has no CPU time")?.parse()?;
             all.insert((process, path.display().to_string()), used);
         }
     }
+    ensure!(processes.is_empty() || !all.is_empty(), "the kernel does not report the CPU time of threads");
     Ok(all)
 }
 
@@ -178,13 +180,13 @@ pub(super) fn wait_for_quorum_reads() {
 }
 
 /// Runs the loads in turn, once for warm-up and then `rounds` times, and returns the samples of each.
-pub(super) fn take_turns<L>(
+pub(super) fn take_turns<L, S>(
     loads: &mut [L],
     rounds: usize,
-    run_slice: impl Fn(&mut L) -> anyhow::Result<Sample>,
-) -> anyhow::Result<Vec<Vec<Sample>>> {
+    run_slice: impl Fn(&mut L) -> anyhow::Result<S>,
+) -> anyhow::Result<Vec<Vec<S>>> {
     loads.iter_mut().try_for_each(|load| run_slice(load).map(drop))?;
-    let mut samples: Vec<Vec<Sample>> = loads.iter().map(|_| Vec::new()).collect();
+    let mut samples: Vec<Vec<S>> = loads.iter().map(|_| Vec::new()).collect();
     for _ in 0..rounds {
         for (load, samples) in loads.iter_mut().zip(&mut samples) {
             samples.push(run_slice(load)?);

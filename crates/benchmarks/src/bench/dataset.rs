@@ -11,6 +11,8 @@ use gramme_testkit::redis::{RawClient, concurrently};
 use super::load::random_letters;
 
 pub(super) const VALUE_BYTES: usize = 1_000;
+/// The maximum length of the result of [`letters`].
+const MAX_LETTERS: usize = 100_000;
 /// The number of different offsets at which a value starts in [`TEXT`].
 const OFFSETS: usize = 1 << 20;
 /// The distance between the values of consecutive keys. They are neighbors on disk, so they must not overlap.
@@ -19,7 +21,7 @@ const CLIENTS: usize = 16;
 const PIPELINE_DEPTH: usize = 16;
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
-static TEXT: LazyLock<String> = LazyLock::new(|| random_letters(OFFSETS + VALUE_BYTES));
+static TEXT: LazyLock<String> = LazyLock::new(|| random_letters(OFFSETS + MAX_LETTERS));
 
 pub(super) fn key(number: usize) -> String {
     format!("key{number}")
@@ -27,7 +29,12 @@ pub(super) fn key(number: usize) -> String {
 
 /// Returns the value with the given number, which is the same for every call in this process.
 pub(super) fn value(number: usize) -> &'static str {
-    &TEXT[number * STRIDE % OFFSETS..][..VALUE_BYTES]
+    letters(number, VALUE_BYTES)
+}
+
+/// Returns `length` random letters, which are the same for every call with the same number in this process.
+pub(super) fn letters(number: usize, length: usize) -> &'static str {
+    &TEXT[number * STRIDE % OFFSETS..][..length]
 }
 
 pub(super) fn random_value() -> &'static str {

@@ -1,9 +1,8 @@
 //! A load generator for the Redis protocol that serves many connections with one thread.
 //!
-//! It shares the machine with the servers, and is built without optimization. It therefore sends encoded requests,
+//! It shares the machine with the servers, and is usually built without optimization. It therefore sends encoded requests,
 //! only finds the end of each reply, and sleeps in `poll` between events.
 
-use std::borrow::Borrow;
 use std::collections::VecDeque;
 use std::fmt::Write as _;
 use std::io::{Read, Write};
@@ -14,26 +13,43 @@ use anyhow::{bail, ensure};
 use gramme_testkit::WAIT_TIMEOUT;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
-use super::common::Sample;
-use super::servers::Cluster;
-
 /// The time for which an open loop sleeps if no reply arrives. A shorter one would cost too much CPU time.
 const MIN_SLEEP: Duration = Duration::from_millis(1);
+
+/// The replies that contain nothing: 0, null and an array without elements.
+const EMPTY_REPLIES: [&[u8]; 4] = [b":0\r\n", b"$-1\r\n", b"*-1\r\n", b"*0\r\n"];
+
+/// The treatment of [`EMPTY_REPLIES`].
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum EmptyReplies {
+    Accepted,
+    /// An empty reply is an error, because the command has found nothing to read or remove.
+    Rejected,
+}
 
 /// One or more encoded commands that are sent together.
 pub(super) struct Request {
     pub(super) encoded: String,
     pub(super) replies: usize,
+    pub(super) empty_replies: EmptyReplies,
 }
 
 impl Request {
     /// Encodes one command.
     pub(super) fn new(words: &[&str]) -> Self {
-        let mut encoded = format!("*{}\r\n", words.len());
+        let mut request = Self { encoded: String::new(), replies: 0, empty_replies: EmptyReplies::Accepted };
+        request.push(words);
+        request
+    }
+
+    /// Appends a command.
+    pub(super) fn push(&mut self, words: &[impl AsRef<str>]) {
+        let _ = write!(self.encoded, "*{}\r\n", words.len());
         for word in words {
-            let _ = write!(encoded, "${}\r\n{word}\r\n", word.len());
+            let word: &str = word.as_ref();
+            let _ = write!(self.encoded, "${}\r\n{word}\r\n", word.len());
         }
-        Self { encoded, replies: 1 }
+        self.replies += 1;
     }
 }
 
@@ -50,6 +66,7 @@ struct Busy {
     stream: TcpStream,
     input: Vec<u8>,
     replies: usize,
+    empty_replies: EmptyReplies,
     started_at: Instant,
 }
 
@@ -60,12 +77,33 @@ impl Busy {
         let mut error = None;
         for _ in 0..self.replies {
             let (reply, later) = rest.split_at(reply_length(rest)?);
-            if reply.starts_with(b"-") && error.is_none() {
-                error = Some(String::from_utf8_lossy(reply).trim_end().to_owned());
-            }
+            error = error.or_else(|| self.error_in(reply));
             rest = later;
         }
         Some(Completion { started_at: self.started_at, latency: self.started_at.elapsed(), error })
+    }
+
+    fn error_in(&self, reply: &[u8]) -> Option<String> {
+        let text = |reply: &[u8]| String::from_utf8_lossy(reply).trim_end().to_owned();
+        if self.empty_replies == EmptyReplies::Rejected && EMPTY_REPLIES.contains(&reply) {
+            return Some(format!("the reply {} is empty", text(reply)));
+        }
+        first_error(reply).map(text)
+    }
+}
+
+/// Returns the first error in a complete reply. The reply to `EXEC` contains the errors of its commands.
+fn first_error(reply: &[u8]) -> Option<&[u8]> {
+    if !reply.starts_with(b"*") {
+        return reply.starts_with(b"-").then_some(reply);
+    }
+    let mut rest = &reply[reply.iter().position(|byte| *byte == b'\n')? + 1..];
+    loop {
+        let (element, later) = rest.split_at(reply_length(rest)?);
+        if let Some(error) = first_error(element) {
+            return Some(error);
+        }
+        rest = later;
     }
 }
 
@@ -113,7 +151,8 @@ impl Connections {
     pub(super) fn send(&mut self, request: &Request, started_at: Instant) -> anyhow::Result<()> {
         let Some(mut stream) = self.idle.pop_front() else { bail!("no connection is idle") };
         stream.write_all(request.encoded.as_bytes())?;
-        self.busy.push(Busy { stream, input: Vec::new(), replies: request.replies, started_at });
+        let Request { replies, empty_replies, .. } = *request;
+        self.busy.push(Busy { stream, input: Vec::new(), replies, empty_replies, started_at });
         Ok(())
     }
 
@@ -145,16 +184,16 @@ impl Connections {
     /// Sends a request whenever a connection is idle, and returns the latencies. Fails if a reply is an error.
     ///
     /// `next` returns the request with the given number, or `None` if there are no more.
-    pub(super) fn run_closed_loop<R: Borrow<Request>>(
+    pub(super) fn run_closed_loop(
         &mut self,
-        next: impl Fn(usize) -> Option<R>,
+        next: impl Fn(usize) -> Option<Request>,
     ) -> anyhow::Result<Vec<Duration>> {
         let mut sent = 0;
         let mut latencies = Vec::new();
         loop {
             while self.has_idle() {
                 let Some(request) = next(sent) else { break };
-                self.send(request.borrow(), Instant::now())?;
+                self.send(&request, Instant::now())?;
                 sent += 1;
             }
             if self.busy.is_empty() {
@@ -204,49 +243,6 @@ pub(super) fn quantiles<'a>(completions: impl Iterator<Item = &'a Completion>) -
         .map(|per_mille: usize| *micros.select_nth_unstable(last * per_mille / 1_000).1 as f64 / 1e3)
 }
 
-/// Clients that cycle through a list of requests, and each wait for a reply before they send the next.
-pub(super) struct ClosedLoop {
-    connections: Connections,
-    requests: Vec<Request>,
-    /// The number of requests that were sent in all runs.
-    sent: usize,
-    processes: Vec<u32>,
-}
-
-impl ClosedLoop {
-    pub(super) fn new(cluster: &Cluster, connections: Connections, requests: Vec<Request>) -> Self {
-        Self { connections, requests, sent: 0, processes: cluster.process_ids() }
-    }
-
-    /// Sends each request once.
-    pub(super) fn run_once(&mut self) -> anyhow::Result<()> {
-        let count = self.requests.len();
-        self.run_while(|sent| sent < count).map(drop)
-    }
-
-    /// Sends requests for `duration`, but at least one, and returns their latencies.
-    pub(super) fn run_for(&mut self, duration: Duration) -> anyhow::Result<Vec<Duration>> {
-        let started_at = Instant::now();
-        self.run_while(|sent| sent == 0 || started_at.elapsed() < duration)
-    }
-
-    /// Sends requests for `duration`, and measures their cost.
-    pub(super) fn measure(&mut self, duration: Duration) -> anyhow::Result<Sample> {
-        Sample::from_run(&self.processes.clone(), || self.run_for(duration))
-    }
-
-    /// Sends requests while `should_send` returns `true` for the number sent, and waits for all replies. Fails if a
-    /// reply is an error.
-    fn run_while(&mut self, should_send: impl Fn(usize) -> bool) -> anyhow::Result<Vec<Duration>> {
-        let first = self.sent;
-        let requests = &self.requests;
-        let next = |sent: usize| should_send(sent).then(|| &requests[(first + sent) % requests.len()]);
-        let latencies = self.connections.run_closed_loop(next)?;
-        self.sent += latencies.len();
-        Ok(latencies)
-    }
-}
-
 /// Returns `length` random lowercase letters, which a storage engine cannot compress much.
 pub(super) fn random_letters(length: usize) -> String {
     (0..length).map(|_| char::from(rand::random_range(b'a'..=b'z'))).collect()
@@ -255,6 +251,13 @@ pub(super) fn random_letters(length: usize) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn errors_inside_arrays_are_found() {
+        assert_eq!(first_error(b"*2\r\n:1\r\n*1\r\n-ERR no\r\n"), Some(&b"-ERR no\r\n"[..]));
+        assert_eq!(first_error(b"*2\r\n:-1\r\n$4\r\n-ERR\r\n"), None);
+        assert_eq!(first_error(b"*-1\r\n"), None);
+    }
 
     #[test]
     fn a_reply_ends_at_its_last_byte() {

@@ -1,9 +1,8 @@
 //! `cargo xtask bench`: the benchmarks that produce the tables in `docs/benchmarks.md`.
 
 mod admission;
-mod collections;
+mod commands;
 pub(crate) mod common;
-mod compare;
 mod dataset;
 mod engines;
 mod etcd;
@@ -16,7 +15,6 @@ mod memory;
 mod mixed;
 mod movement;
 mod nodes;
-mod requests;
 mod servers;
 mod strict;
 mod table;
@@ -49,6 +47,8 @@ pub(crate) struct Args {
 
 #[derive(Debug, Subcommand)]
 enum BenchCommand {
+    /// Measure the CPU time of every Redis command, and of HTTP, the Rust client and the CLI
+    Commands(commands::Options),
     /// Count the allocations and instructions of a put and a get, and compare them with docs/benchmarks.md
     Path {
         /// Use the test build instead of the `dist` profile (the baseline requires the environment variables
@@ -77,14 +77,6 @@ enum BenchCommand {
         #[arg(long, default_value = "6")]
         seconds: NonZeroU32,
     },
-    /// Measure the CPU time and thread wake-ups of GET and SET without pipelining
-    Requests {
-        #[command(flatten)]
-        comparison: Comparison,
-        /// Number of slices of each load
-        #[arg(long, default_value = "15")]
-        rounds: NonZeroUsize,
-    },
     /// Measure the CPU time of GET and SET on random keys of 1 kB, on one node
     Mixed {
         #[command(flatten)]
@@ -104,11 +96,6 @@ enum BenchCommand {
         /// Also measure this `gramme` binary
         #[arg(long, value_name = "PROGRAM")]
         against: Option<PathBuf>,
-    },
-    /// Compare the cost of commands on leaderboards, and on hashes that exceed the cache (ignores --max-memory-mib)
-    Collections {
-        #[command(flatten)]
-        comparison: Comparison,
     },
     /// Compare compare-and-set on strict keys with a plain put and with etcd's transaction (needs etcd)
     Strict {
@@ -140,19 +127,6 @@ enum BenchCommand {
         #[arg(long)]
         only: Option<String>,
     },
-    /// Compare this build with another build by alternating between them, and print the ratios
-    Against {
-        /// Path to the other build's `gramme` binary
-        program: PathBuf,
-        /// Use the other build's own `gramme bench`, for builds with an incompatible native protocol
-        #[arg(long)]
-        own_load: bool,
-        /// Number of runs for each build
-        #[arg(long, default_value_t = 5)]
-        rounds: usize,
-        #[command(flatten)]
-        rows: RowSelection,
-    },
 }
 
 pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
@@ -162,6 +136,7 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
     let gramme = || args.binary.clone().map_or_else(gramme, Ok);
     match &args.what {
         None => table::run(&gramme()?, &args.rows),
+        Some(BenchCommand::Commands(options)) => commands::run(&gramme()?, options),
         Some(BenchCommand::Path { test_build }) => instructions::run(*test_build),
         Some(BenchCommand::Admission) => admission::run(&gramme()?),
         Some(BenchCommand::Movement(options)) => movement::run(&gramme()?, options),
@@ -171,23 +146,16 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
         Some(BenchCommand::Tail { comparison, rounds, seconds }) => {
             tail::run(&comparison.programs(&gramme()?), rounds.get(), seconds.get())
         }
-        Some(BenchCommand::Requests { comparison, rounds }) => {
-            requests::run(&comparison.programs(&gramme()?), rounds.get())
-        }
         Some(BenchCommand::Mixed { comparison, keys, write_percent, rounds }) => {
             mixed::run(&comparison.programs(&gramme()?), keys.get(), *write_percent, rounds.get())
         }
         Some(BenchCommand::Memory { against }) => memory::run(&gramme()?, against.as_deref()),
-        Some(BenchCommand::Collections { comparison }) => collections::run(&comparison.programs(&gramme()?)),
         Some(BenchCommand::Strict { etcd }) => strict::run(&gramme()?, etcd),
         Some(BenchCommand::Failover(options)) => failover::run(&gramme()?, options),
         Some(BenchCommand::Saturation { against, minutes }) => {
             failover::saturation::run(&gramme()?, against.as_deref(), minutes.get())
         }
         Some(BenchCommand::Engines { keys, only }) => engines::run(&gramme()?, *keys, only.as_deref()),
-        Some(BenchCommand::Against { program, own_load, rounds, rows }) => {
-            compare::run(&gramme()?, program, *own_load, *rounds, rows)
-        }
     }
 }
 

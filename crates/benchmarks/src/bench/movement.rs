@@ -14,7 +14,6 @@ use gramme_testkit::processes::{cpu_time, log_tails, peak_rss_bytes, reset_peak_
 use gramme_testkit::{TestCluster, wait_for};
 use rustix::process::Signal;
 
-use super::collections::explain;
 use super::common::{disk_bytes_written, loopback_bytes, wait_until_idle};
 use super::dataset::{self, VALUE_BYTES, key};
 use super::load::{Completion, Connections, Request, quantiles};
@@ -171,8 +170,10 @@ impl Data {
         ensure!(stored >= expected, "the nodes store {stored} replicas of keys instead of {expected}");
         for end in [self.overwritten.max(1), self.keys].repeat(SAMPLED_KEYS) {
             let name = key(rand::random_range(0..end));
+            let path = format!("/admin/explain/types/redis/0/{name}");
+            let explain = || cluster.http(0).get(&path)?.assert_status(200)?.json();
             wait_for(&format!("all owners have the same versions of {name}"), || {
-                explain(cluster, &name).is_ok_and(|explained| explained["in_sync"] == true)
+                explain().is_ok_and(|explained| explained["in_sync"] == true)
             })?;
         }
         Ok(())

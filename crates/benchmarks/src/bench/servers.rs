@@ -10,12 +10,13 @@ use clap::Args;
 use gramme_testkit::ports::free_port;
 use gramme_testkit::redis::RawClient;
 use gramme_testkit::{Builder, TestCluster, wait_for};
+use rustix::process::Signal;
 use xtask::run::{ChildGuard, succeeds, text};
 
 use super::load::Request;
 
 /// Waits until the connection's writes are on the disks of the primary and one replica, as with W = 2.
-const WAIT_FOR_TWO_DISKS: &str = "*4\r\n$7\r\nWAITAOF\r\n$1\r\n1\r\n$1\r\n1\r\n$1\r\n0\r\n";
+const WAIT_FOR_TWO_DISKS: [&str; 4] = ["WAITAOF", "1", "1", "0"];
 /// The maximum of the setting `worker_threads`.
 pub(super) const MAX_WORKER_THREADS: u8 = 16;
 
@@ -28,7 +29,7 @@ pub(super) struct Comparison {
     /// Also measure this `gramme` binary
     #[arg(long, value_name = "PROGRAM")]
     against: Option<PathBuf>,
-    /// Also measure this `valkey-server`, which syncs each write and waits for a replica if it has any
+    /// Also measure this `valkey-server`, which syncs each write
     #[arg(long, value_name = "PROGRAM")]
     valkey: Option<PathBuf>,
     /// Also measure this `kvrocks`, which syncs each write but does not wait for its replicas
@@ -72,11 +73,6 @@ impl Comparison {
 }
 
 impl Program<'_> {
-    /// Returns the same program with another memory budget.
-    pub(super) const fn with_memory(self, mib: usize) -> Self {
-        Self { max_memory_mib: Some(mib), ..self }
-    }
-
     /// Returns the same program without automatic rewrites of its append-only file, or `None` if it has none.
     pub(super) fn without_log_rewrites(self) -> Option<Self> {
         let kind = Kind::Valkey { rewrites_log: false };
@@ -169,6 +165,21 @@ impl Cluster {
         }
     }
 
+    pub(super) const fn is_valkey(&self) -> bool {
+        matches!(self.processes, Processes::Valkey(_))
+    }
+
+    /// Restarts Gramme's nodes one at a time, which empties their caches and write buffers. Other servers keep running.
+    pub(super) fn restart_gramme(&mut self) -> anyhow::Result<()> {
+        let Processes::Gramme(dev) = &mut self.processes else { return Ok(()) };
+        for at in 0..dev.nodes() {
+            dev.stop(at, Signal::TERM)?;
+            dev.restart(at)?;
+            dev.wait_until_ready()?;
+        }
+        Ok(())
+    }
+
     /// Returns the addresses that accept writes.
     pub(super) fn addresses(&self) -> Vec<&str> {
         match &self.processes {
@@ -188,8 +199,7 @@ impl Cluster {
     pub(super) fn request(&self, words: &[&str], is_write: bool) -> Request {
         let mut request = Request::new(words);
         if is_write && matches!(&self.processes, Processes::Valkey(servers) if servers.all.len() > 1) {
-            request.encoded += WAIT_FOR_TWO_DISKS;
-            request.replies += 1;
+            request.push(&WAIT_FOR_TWO_DISKS);
         }
         request
     }

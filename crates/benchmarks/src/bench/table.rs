@@ -11,7 +11,7 @@ use super::common::{BenchResult, RowSelection};
 use super::servers::start_dev;
 
 /// The benchmark parameters for one row of the throughput table, in column order.
-pub(super) struct Row {
+struct Row {
     interface: &'static str,
     workload: &'static str,
     durability: &'static str,
@@ -49,7 +49,7 @@ pub(super) fn run(gramme: &Path, selection: &RowSelection) -> anyhow::Result<()>
 
 impl RowSelection {
     /// Returns the rows that match `--only`, or all rows without that option. Fails if no row matches.
-    pub(super) fn rows(&self) -> anyhow::Result<Vec<Row>> {
+    fn rows(&self) -> anyhow::Result<Vec<Row>> {
         let mut rows = all();
         let has = |row: &Row, words: &str| format!(" {} ", row.name()).contains(&format!(" {words} "));
         rows.retain(|row| self.only.as_ref().is_none_or(|only| has(row, only)));
@@ -83,11 +83,11 @@ impl Row {
         [self.interface, self.workload, self.durability, &self.size, &self.in_flight]
     }
 
-    pub(super) fn name(&self) -> String {
+    fn name(&self) -> String {
         self.columns().join(" ")
     }
 
-    pub(super) fn spawn(&self, gramme: &Path, dev: &TestCluster, seconds: u64) -> anyhow::Result<Child> {
+    fn spawn(&self, gramme: &Path, dev: &TestCluster, seconds: u64) -> anyhow::Result<Child> {
         let [interface, workload, durability, size, in_flight] = self.columns();
         let seconds = format!("{seconds}s");
         let workload_args = ["--interface", interface, "--workload", workload, "--durability", durability];

@@ -7,6 +7,7 @@ mod address_change;
 mod archive;
 mod auth;
 mod backup;
+mod benchmarks;
 mod browser;
 mod causality;
 mod cloned_node;
