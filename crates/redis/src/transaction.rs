@@ -31,7 +31,7 @@ use crate::listing::ClientInput;
 use crate::locks::{Copies, LockRequest, is_move};
 use crate::memory::RequestMemory;
 use crate::operation::StepGroup;
-use crate::plan::{Action, BarrierCommand, Derived, Effect, Fold, Plan, Step, as_ok};
+use crate::plan::{Action, BarrierCommand, Derived, Effect, Plan, Step, as_ok};
 use crate::scripts::commands::ScriptCommand;
 use crate::scripts::{ReadOnly, is_script, locate, max_job_bytes, script_step};
 use crate::session::{Args, ConnectionState, KeyTypes, Multi, Session};
@@ -370,7 +370,7 @@ impl Transaction {
         for Part { calls, mut by_key } in self.parts {
             for Call { spec, plan } in calls {
                 let next_step = |key: &Key| by_key.get_mut(key)?.steps.pop_front();
-                let plan = plan.map_steps(|keys, _| {
+                let plan = plan.map_steps(|keys| {
                     let mut steps = Vec::with_capacity(keys.len());
                     steps.extend(keys.iter().filter_map(next_step));
                     debug_assert_eq!(steps.len(), keys.len(), "each key has a step");
@@ -457,7 +457,7 @@ impl Part {
                 let count = steps.len();
                 for (nth, step) in steps.into_iter().enumerate() {
                     let own = uses.entry(step.key.clone()).or_insert_with(|| Vec::with_capacity(1));
-                    own.push(KeyUse { step, position, name, words,  nth, count });
+                    own.push(KeyUse { step, position, name, words, nth, count });
                     position += 1;
                 }
                 keys
@@ -541,11 +541,7 @@ struct KeyUse<'a> {
 impl KeyUse<'_> {
     /// Returns the command that performs only this step.
     fn command(&self) -> Vec<Bytes> {
-        match self.fold {
-            Fold::First | Fold::Sum | Fold::Array | Fold::Popped(_) => {
-                single_key_command(self.words, self.nth, self.count)
-            }
-        }
+        single_key_command(self.words, self.nth, self.count)
     }
 }
 
@@ -659,7 +655,7 @@ mod tests {
         };
         match command {
             "|" => BarrierCommand::DbSize("0").into(),
-            _ => Plan::Steps(command.as_bytes()[1..].iter().map(step).collect(), Fold::First),
+            _ => Plan::Steps(command.as_bytes()[1..].iter().map(step).collect(), crate::plan::Fold::First),
         }
     }
 

@@ -338,7 +338,8 @@ fn peer_messages() -> Vec<PeerMessage> {
             position: position(1),
             object: b"o".to_vec().into(),
         }),
-        PeerMessage::Forward(Box::new(Forward { leaf_digest: None,
+        PeerMessage::Forward(Box::new(Forward {
+            leaf_digest: None,
             header: header(),
             timestamp: gramme_object::Timestamp(8),
             origin: 4,
@@ -432,7 +433,8 @@ fn peer_messages() -> Vec<PeerMessage> {
                 leaves: vec![(63, sum())],
             }],
         }),
-        PeerMessage::ReadDigests(ReadDigests { durable_keys: Vec::new(),
+        PeerMessage::ReadDigests(ReadDigests {
+            durable_keys: Vec::new(),
             layout: LayoutId::new(1, 2),
             offset: 3,
             hashes: vec![4, 5],
@@ -891,8 +893,8 @@ fn second_version_messages() -> Vec<PeerMessage> {
                 request.step = ListStep::Confirm(roots);
             }
             PeerMessage::ListKeysReply(reply) => reply.roots = roots,
-PeerMessage::ReadDigests(request) => request.durable_keys = vec![None, Some(key())],
-PeerMessage::Forward(forward) => forward.leaf_digest = Some(9),
+            PeerMessage::ReadDigests(request) => request.durable_keys = vec![None, Some(key())],
+            PeerMessage::Forward(forward) => forward.leaf_digest = Some(9),
             _ => continue,
         }
         messages.push(message);
@@ -980,8 +982,17 @@ fn features_of_next_version_raise_message_version() {
         let timestamp = gramme_object::Timestamp(8);
         let owner = NodeId(7);
         let skipped = Vec::new();
-        let forward =
-            Forward { leaf_digest: None, header: header(), timestamp, origin: 4, boot: 5, request: 6, owner, skipped, put };
+        let forward = Forward {
+            leaf_digest: None,
+            header: header(),
+            timestamp,
+            origin: 4,
+            boot: 5,
+            request: 6,
+            owner,
+            skipped,
+            put,
+        };
         let message = PeerMessage::Forward(Box::new(forward));
         let method = message.method();
         let mut body = Vec::new();

@@ -77,7 +77,7 @@ impl Harness {
         self.commit_all();
     }
 
-    fn finish_background_work(&mut self) {
+    pub(crate) fn finish_background_work(&mut self) {
         self.drive(3 * SECOND / 2, |_, _, _| None);
         self.sent.clear();
     }

@@ -52,7 +52,7 @@ impl Harness {
     }
 
     /// Returns all pages of a listing of the default bucket type, with `peer` as node B.
-    fn list_all(&mut self, peer: &mut Self, bucket: Option<&str>) -> Vec<KeysPage> {
+    pub(crate) fn list_all(&mut self, peer: &mut Self, bucket: Option<&str>) -> Vec<KeysPage> {
         let mut pages: Vec<KeysPage> = Vec::new();
         while pages.last().is_none_or(|page| page.next.is_some()) {
             self.list("default", bucket, pages.last().and_then(|page| page.next.clone()));
@@ -143,7 +143,7 @@ fn connected(nodes: u64) -> Harness {
 }
 
 /// Returns `count` keys of `bucket` with values, which `actor` wrote.
-fn rows_of(bucket: &str, actor: u64, count: u64) -> Vec<(Key, Bytes)> {
+pub(crate) fn rows_of(bucket: &str, actor: u64, count: u64) -> Vec<(Key, Bytes)> {
     let row = |number: u64| {
         let key = Key::new("default", bucket, format!("k{number}")).expect("valid parts");
         (key, Bytes::from(value(Dot::new(Actor(actor), number)).encode()))
@@ -152,7 +152,7 @@ fn rows_of(bucket: &str, actor: u64, count: u64) -> Vec<(Key, Bytes)> {
 }
 
 /// Returns a tombstone for each of the rows that `rows_of` returned for `actor`.
-fn deletes_of(rows: &[(Key, Bytes)], actor: u64) -> Vec<(Key, Bytes)> {
+pub(crate) fn deletes_of(rows: &[(Key, Bytes)], actor: u64) -> Vec<(Key, Bytes)> {
     let delete = |((key, _), number): (&(Key, Bytes), u64)| {
         let old = value(Dot::new(Actor(actor), number));
         (key.clone(), tombstone(Dot::new(Actor(actor + 100), number), old.context()))
@@ -162,7 +162,7 @@ fn deletes_of(rows: &[(Key, Bytes)], actor: u64) -> Vec<(Key, Bytes)> {
 
 /// Asserts that `pages` have exactly the keys of `rows`, each once.
 #[track_caller]
-fn assert_listed(pages: &[KeysPage], rows: &[(Key, Bytes)]) {
+pub(crate) fn assert_listed(pages: &[KeysPage], rows: &[(Key, Bytes)]) {
     let mut listed: Vec<&Key> = pages.iter().flat_map(|page| &page.keys).collect();
     let mut expected: Vec<&Key> = rows.iter().map(|(key, _)| key).collect();
     listed.sort();

@@ -1,14 +1,17 @@
 //! Tests of gets that the local replica serves, and that another owner confirms.
 
 use gramme_api::{GetResult, Response};
-use gramme_object::{Object, ReplyObject, Sibling};
-use gramme_quorum::Quorum;
+use gramme_base::ClusterVersion;
+use gramme_object::{Mutation, Object, ReplyObject, Sibling, Timestamp, WriteOp};
+use gramme_quorum::{GetOptions, Quorum};
 use gramme_ring::change::LayoutId;
 use gramme_ring::{Layout, Member, NodeId};
 use gramme_step::{ClientRequestId, Config, Input, Limits, ReadPath, RequestId, StoredState};
 use gramme_vclock::{Actor, Context, Dot};
 use gramme_wire::PeerMessage;
-use gramme_wire::peer::{ReadDigests, ReadDigestsReply, ReadReply, Repair, ReplicaStatus, RequestHeader};
+use gramme_wire::peer::{
+    Forward, Put, ReadDigests, ReadDigestsReply, ReadReply, Repair, ReplicaStatus, RequestHeader,
+};
 
 use crate::harness::*;
 use crate::peers::*;
@@ -26,9 +29,14 @@ fn owner(latency_us: u64) -> Harness {
 }
 
 fn owner_among(members: [Member; 3], latency_us: u64) -> Harness {
+    start_owner(members, latency_us, ClusterVersion::FIRST)
+}
+
+fn start_owner(members: [Member; 3], latency_us: u64, version: ClusterVersion) -> Harness {
     let limits = Limits { read_path: ReadPath::LocalFirst, read_repair_window_ms: 0, ..LIMITS };
     let layout = Layout::new(1, 3, 3, members.to_vec(), &[0, 1, 2].repeat(8));
-    let config = Config { layout: layout.expect("a valid layout"), ..config(3, limits) };
+    let config =
+        Config { layout: layout.expect("a valid layout").with_cluster_version(version), ..config(3, limits) };
     let mut harness = start_with_config(config, StoredState::default());
     harness.now += latency_us;
     harness.round_trip_us = latency_us;
@@ -84,8 +92,13 @@ fn reply(harness: &mut Harness, id: RequestId, offset: u32, digests: Vec<Option<
 /// Returns the digest that the node reports for the key's leaf to a peer with the layout `layout`.
 fn reported_digest(harness: &mut Harness, layout: LayoutId) -> Option<u128> {
     let hashes = vec![PARTITIONER.hash(key().as_bytes()).0];
-    let message =
-        PeerMessage::ReadDigests(ReadDigests { durable_keys: Vec::new(), layout, offset: 0, hashes, ordered_keys: Vec::new() });
+    let message = PeerMessage::ReadDigests(ReadDigests {
+        durable_keys: Vec::new(),
+        layout,
+        offset: 0,
+        hashes,
+        ordered_keys: Vec::new(),
+    });
     harness.step(Input::Message { from: C, id: RequestId(2), message });
     let Some((.., PeerMessage::ReadDigestsReply(reply))) = harness.sent.pop() else { panic!("no reply") };
     reply.digests[0]
@@ -319,4 +332,72 @@ fn diverged_replica_rarely_tries_local_path() {
         found(&mut harness);
     }
     assert!((50..100).contains(&harness.replica.stats().gets_unconfirmed));
+}
+
+/// Returns an owner of an upgraded cluster that has coordinated the key for so long that it has all earlier writes.
+fn settled_owner() -> Harness {
+    let mut harness = start_owner([LOCAL_ID, B, C].map(Member::new), 0, ClusterVersion::SECOND);
+    for _ in 0..6 {
+        harness.now += 1_000_000;
+        harness.connect();
+    }
+    harness.sent.clear();
+    harness
+}
+
+/// Delivers a delete without a context, which reads the key first. Returns the names of the messages that this causes.
+fn forward_delete(harness: &mut Harness, leaf_digest: Option<u128>) -> Vec<&'static str> {
+    let put = Put::new(key(), Mutation::new(WriteOp::Delete), options(), GetOptions::default());
+    let header = harness.header();
+    let forward = Forward {
+        header,
+        origin: C.0,
+        boot: 1,
+        request: 1,
+        timestamp: Timestamp(0),
+        owner: LOCAL_ID,
+        skipped: Vec::new(),
+        put,
+        leaf_digest,
+    };
+    harness.step(Input::Message {
+        from: C,
+        id: RequestId(5),
+        message: PeerMessage::Forward(Box::new(forward)),
+    });
+    flush(harness);
+    harness.sent.iter().map(|(.., message)| message.name()).collect()
+}
+
+#[test]
+fn forwarded_digest_replaces_read_only_if_equal() {
+    let mut harness = settled_owner();
+    let digest = own_digest(&mut harness);
+    assert_eq!(forward_delete(&mut harness, digest), ["Write", "Write"]);
+    for other in [None, Some(1)] {
+        assert_eq!(forward_delete(&mut settled_owner(), other), ["ReadDigests"]);
+    }
+}
+
+#[test]
+fn new_coordinator_ignores_forwarded_digest() {
+    let mut harness = start_owner([LOCAL_ID, B, C].map(Member::new), 0, ClusterVersion::SECOND);
+    let digest = own_digest(&mut harness);
+    harness.sent.clear();
+    assert_eq!(forward_delete(&mut harness, digest), ["ReadDigests"]);
+}
+
+#[test]
+fn put_that_may_change_nothing_is_not_confirmed_by_staged_write() {
+    let mut coordinator = settled_owner();
+    forward_delete(&mut coordinator, None);
+    let (_, id, message) = coordinator.sent.remove(0);
+    let mut peer = settled_owner();
+    peer.value_from(C, Dot::new(Actor(8), 1));
+    for is_durable in [false, true] {
+        peer.step(Input::Message { from: C, id, message: message.clone() });
+        let Some((.., PeerMessage::ReadDigestsReply(reply))) = peer.sent.pop() else { panic!("no reply") };
+        assert_eq!(reply.digests[0].is_some(), is_durable);
+        peer.commit_all();
+    }
 }

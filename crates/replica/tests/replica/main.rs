@@ -8,6 +8,7 @@ mod compaction;
 mod contexts;
 mod copied_pages;
 mod degradation;
+mod directory;
 mod eligibility;
 mod excerpts;
 mod exchanges;

@@ -22,7 +22,8 @@ const NEXT: ClusterVersion = ClusterVersion::TEST_NEXT;
 /// Delivers a put that B has forwarded.
 fn forward(harness: &mut Harness, request: u64, op: WriteOp, options: PutOptions) {
     let put = Put::new(key(), Mutation::new(op), options, GetOptions::default());
-    let forward = Forward { leaf_digest: None,
+    let forward = Forward {
+        leaf_digest: None,
         header: harness.header(),
         origin: B.0,
         boot: 1,

@@ -236,7 +236,8 @@ fn owner_coordinates_forwarded_put_once() {
         options(),
         GetOptions::default(),
     );
-    let forward = Forward { leaf_digest: None,
+    let forward = Forward {
+        leaf_digest: None,
         header: harness.header(),
         origin: 2,
         boot: 1,

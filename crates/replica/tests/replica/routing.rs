@@ -83,8 +83,17 @@ impl Owner {
         let header = self.header();
         let request = self.now;
         let timestamp = Timestamp(0);
-        let forward =
-            Forward { leaf_digest: None, header, origin: from.0, boot: 1, request, timestamp, owner, skipped: Vec::new(), put };
+        let forward = Forward {
+            leaf_digest: None,
+            header,
+            origin: from.0,
+            boot: 1,
+            request,
+            timestamp,
+            owner,
+            skipped: Vec::new(),
+            put,
+        };
         self.step(Input::Message {
             from,
             id: RequestId(5),

@@ -42,7 +42,13 @@ impl Node {
             if next_input_at <= harness.now {
                 next_input_at += STEP_US;
                 let layout = harness.replica.layout().id();
-                let read = ReadDigests { durable_keys: Vec::new(), layout, offset: 0, hashes: vec![1], ordered_keys: Vec::new() };
+                let read = ReadDigests {
+                    durable_keys: Vec::new(),
+                    layout,
+                    offset: 0,
+                    hashes: vec![1],
+                    ordered_keys: Vec::new(),
+                };
                 let reads = has_clients.then_some(PeerMessage::ReadDigests(read));
                 let count = (WINDOW - *in_flight).min(*unsent);
                 let rows = std::iter::repeat_n(PeerMessage::Repair(repair.clone()), count);

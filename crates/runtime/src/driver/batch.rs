@@ -118,7 +118,8 @@ impl<'a> Batch<'a> {
             handle.send(&mut self.requests, shard, request, self.unsent.start, Some(permit));
             self.unsent.start += 1;
         }
-        None }
+        None
+    }
 
     fn try_admit(&self, shard: usize, request: &ClientRequest) -> Option<RequestPermit> {
         self.handle.admission().try_admit_patient(shard, &self.handle.client_id, request)
