@@ -5,6 +5,7 @@
 extern crate alloc;
 
 mod backoff;
+pub mod delta;
 mod extension;
 mod macros;
 mod newer;

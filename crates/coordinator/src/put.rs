@@ -1184,7 +1184,8 @@ fn shares_ownership(local: &ShardContext<'_>, partition: PartitionId) -> bool {
         && local.cluster.map.layout().other_owners(partition, local.cx.local_id()).next().is_some()
 }
 
-/// Stores a key's new state locally and sends it to the other replicas. Returns the size sent to each, in bytes.
+/// Stores a key's new state locally and sends it to the other replicas. Returns its size in bytes, without the
+/// layers that it keeps.
 fn store_and_replicate(
     local: &mut ShardContext<'_>,
     put: &mut Entry<PendingPut>,
@@ -1206,12 +1207,17 @@ fn store_and_replicate(
     let id = put.id();
     let dot = result.dot;
     let bytes = sent.size();
+    let may_edit = bytes >= cx.limits.patch_base_bytes
+        && cluster.map.layout().cluster_version() >= ClusterVersion::SECOND;
+    let edit = encoded.as_ref().filter(|_| may_edit).and_then(|encoded| {
+        OutgoingObject::edit(&store.cached(&put.hashed_key)?.object, &state, encoded, cx.limits.edit_percent)
+    });
     let has_low_disk = put.fsm.participants().any(|node| cluster.link(node).is_low_on_space());
     let old = has_low_disk.then(|| store.cached(&put.hashed_key)).flatten();
     let write = PreparedWrite {
         dot,
         writer_context: result.context,
-        object: sent,
+        object: edit.unwrap_or(sent),
         resends: Vec::new(),
         state: Arc::clone(&state),
         space_use: old.map(|old| SpaceUse::of(&old.object, &state)),
@@ -1251,13 +1257,15 @@ fn send_write(cx: &mut StepContext, cluster: &ClusterState, put: &Entry<PendingP
     let header = request_header(cluster, put.hashed_key.partition);
     let position = put.fsm.position_of(to).unwrap_or_default();
     let key = put.hashed_key.key.clone();
-    let object = prepared.object_for(to);
+    let outgoing = prepared.object_for(to);
+    let object = outgoing.to_message();
     // A smaller write overtakes nothing, and has arrived before any background message that follows it.
     if object.len() > cx.limits.small_layer_bytes() {
         let versions = prepared.dots_for(to).map(|dot| (put.hashed_key.hash, dot));
         cx.record_in_transit(to, put.id(), Carrier::Write, versions);
     }
-    let write = Write { header, key, position, durability, dot: prepared.dot, object };
+    let write =
+        Write { header, key, position, durability, dot: prepared.dot, object, edited: outgoing.edited() };
     cx.send(to, put.id(), ttl, PeerMessage::Write(write));
 }
 

@@ -5,13 +5,18 @@
 //! dots. The object's context still covers them, so merging it as it is would delete them. The receiver must first supply
 //! each from its own state, or have seen it superseded. Otherwise it stores nothing and replies with the dots that it lacks.
 //! The sender then adds those layers. Each attempt withholds fewer layers, so the number of attempts is bounded.
+//!
+//! A large string has no layers, but a write often changes little of it. It is then sent as an *edit*: a delta from the value of
+//! the version that it replaces. That version counts as withheld, so a receiver that lacks it gets the whole object instead.
 
 use std::sync::Arc;
 
+use bytes::Bytes;
+use gramme_base::delta;
 use gramme_base::planted;
 use gramme_vclock::{Context, Dot};
 
-use crate::{DecodeError, MessageObject, Object, Sibling, StoredObject, Timestamp};
+use crate::{DecodeError, MessageObject, Object, Sibling, StoredObject, Timestamp, limits};
 
 /// An object for another replica, which decodes it as an [`IncomingObject`].
 #[derive(Clone, Debug)]
@@ -25,6 +30,8 @@ pub struct OutgoingObject {
 struct Withheld {
     dots: Vec<Dot>,
     object: Object,
+    /// Whether the message is an edit of the only version in `dots`.
+    is_edit: bool,
 }
 
 /// A layer that an encoding leaves out.
@@ -63,6 +70,28 @@ impl OutgoingObject {
         (!dots.is_empty()).then(|| Self::withholding(object, dots))
     }
 
+    /// Returns `new` as an edit of `old`, if both have one version with a value, and at most `max_percent` differs.
+    /// `encoded` is the encoding of `new`.
+    #[must_use]
+    pub fn edit(old: &Object, new: &Object, encoded: &[u8], max_percent: usize) -> Option<Self> {
+        let ([(dot, replaced)], [(_, version)]) = (old.siblings(), new.siblings()) else { return None };
+        let base = replaced.content.as_ref()?.as_bytes();
+        // Only the checksum follows the value.
+        let end = encoded.len().checked_sub(size_of::<u32>())?;
+        let place = end.checked_sub(version.content.as_ref()?.as_bytes().len())?..end;
+        let message = Bytes::from(delta::encode(base, encoded, place, max_percent)?).into();
+        Some(Self {
+            message,
+            withheld: Some(Arc::new(Withheld { dots: vec![*dot], object: new.clone(), is_edit: true })),
+        })
+    }
+
+    /// Returns the version of which the message is an edit, if it is one.
+    #[must_use]
+    pub fn edited(&self) -> Option<Dot> {
+        self.withheld.as_ref().filter(|withheld| withheld.is_edit)?.dots.first().copied()
+    }
+
     /// Encodes a stored row without the layers that are larger than `small_bytes`, for a receiver whose state is unknown.
     #[must_use]
     pub fn from_row(stored: &StoredObject, small_bytes: usize) -> Self {
@@ -74,13 +103,13 @@ impl OutgoingObject {
 
     fn withholding(object: &Object, dots: Vec<Dot>) -> Self {
         let message = object.encode_without(&dots);
-        Self { message, withheld: Some(Arc::new(Withheld { dots, object: object.clone() })) }
+        Self { message, withheld: Some(Arc::new(Withheld { dots, object: object.clone(), is_edit: false })) }
     }
 
     /// Returns a copy that also has the layers `missing`, or `None` if none of them is withheld.
     #[must_use]
     pub fn with_layers(&self, missing: &[Dot]) -> Option<Self> {
-        let Withheld { dots, object } = self.withheld.as_deref()?;
+        let Withheld { dots, object, .. } = self.withheld.as_deref()?;
         let remaining: Vec<Dot> = dots.iter().copied().filter(|dot| !missing.contains(dot)).collect();
         (remaining.len() < dots.len()).then(|| Self::withholding(object, remaining))
     }
@@ -109,6 +138,17 @@ impl Object {
     #[must_use]
     pub fn has_received(&self, dot: Dot) -> bool {
         self.context().covers(dot) && !self.sibling(dot).is_some_and(Sibling::is_tombstone)
+    }
+
+    /// Returns the object that an [edit](OutgoingObject::edit) of the version `dot` describes, or `None` if this state lacks
+    /// that value. Decoding the result verifies its checksum.
+    #[must_use]
+    pub fn apply_edit(&self, dot: Dot, edit: &MessageObject) -> Option<MessageObject> {
+        let base = self.sibling(dot)?.content.as_ref()?.as_bytes();
+        Some(
+            Bytes::from(delta::apply(base, &edit.to_bytes(), limits::MAX_STORED_OBJECT_BYTES as usize)?)
+                .into(),
+        )
     }
 
     pub(crate) fn encode_without(&self, withheld: &[Dot]) -> MessageObject {

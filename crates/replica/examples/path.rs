@@ -114,6 +114,7 @@ impl Cluster {
                     string_bytes: 1 << 20,
                     patch_base_bytes: Limits::DEFAULT.patch_base_bytes,
                     absorb_percent: Limits::DEFAULT.absorb_percent,
+                    edit_percent: Limits::DEFAULT.edit_percent,
                     staged_bytes: 1 << 20,
                     in_flight_bytes: 1 << 28,
                     script_value_bytes: 1 << 27,

@@ -117,12 +117,24 @@ impl ShardContext<'_> {
     }
 
     /// Handles a coordinator's write. A fallback stores it as a hint.
-    pub fn on_write(&mut self, from: NodeId, id: RequestId, write: Write) {
+    pub fn on_write(&mut self, from: NodeId, id: RequestId, mut write: Write) {
         let hashed_key = self.cluster.map.hash_key(write.key.clone());
         let reply_to = ReplyTo { node: from, id };
         let partition = hashed_key.partition;
         let writer =
             WriteWaiter::Peer { reply_to, partition, position: write.position, dot: Some(write.dot) };
+        if let Some(dot) = write.edited.filter(|_| self.admit(&write.header, &hashed_key).is_ok()) {
+            // A write is validated before its key is loaded, so one to an uncached key needs the whole object.
+            let cached = self.store.owns(partition).then(|| self.store.load_if_cached(&hashed_key)).flatten();
+            let Some(object) = cached.and_then(|cached| cached.object.apply_edit(dot, &write.object)) else {
+                return self.respond_write(
+                    writer,
+                    ReplicaStatus::MissingLayers,
+                    Rejection::MissingLayers(vec![dot]),
+                );
+            };
+            write.object = object;
+        }
         match self.admit_write(&hashed_key, &write) {
             Ok((hashed_key, incoming, level)) => {
                 self.cx.stats.replica_writes +=

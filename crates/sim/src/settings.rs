@@ -127,6 +127,8 @@ impl Settings {
             patch_base_bytes: [0, 0, 150, Limits::DEFAULT.patch_base_bytes][(self.seed / 8 % 4) as usize],
             // With the default, the few members of a simulated collection would always be folded.
             absorb_percent: [100, 50, 0][(self.seed % 3) as usize],
+            // Simulated values are too small for a delta to save anything.
+            edit_percent: 100,
             // With two, small clusters also have peers that are not witnesses.
             witnesses: [Limits::DEFAULT.witnesses, 2][(self.seed / 32 % 2) as usize],
             ..Limits::DEFAULT

@@ -101,6 +101,8 @@ pub struct Limits {
     pub patch_base_bytes: usize,
     /// See [`PatchPolicy::absorb_percent`](gramme_object::PatchPolicy::absorb_percent).
     pub absorb_percent: usize,
+    /// The share of a large string that a write may change, and still be sent as an edit.
+    pub edit_percent: usize,
     /// The minimum age of a tombstone before it is collected, and the interval at which a partition is checked
     /// for garbage, in milliseconds. It must not be 0, and should be the same on all nodes.
     pub gc_interval_ms: u64,
@@ -161,6 +163,7 @@ impl Limits {
         string_bytes: gramme_object::limits::DEFAULT_MAX_VALUE_BYTES,
         patch_base_bytes: gramme_object::PatchPolicy::DEFAULT.min_base_bytes,
         absorb_percent: gramme_object::PatchPolicy::DEFAULT.absorb_percent,
+        edit_percent: gramme_base::delta::USEFUL_PERCENT,
         gc_interval_ms: 10_000,
     };
 }

@@ -11,6 +11,7 @@
 //!    | 7 split            partition
 //!    | 8 put with layers  name | u128 digest | u32 length, value | u32 count | layer*
 //!    | 9 test-next        (only in `ClusterVersion::TEST_NEXT`)
+//!    | 10 edit object     name | u128 digest | u128 digest of the base | u32 length, delta (from cluster version 2)
 //! name      = u8 namespace: 1 data, 2 hint (then u64 target), 3 index | u64 hash | u32 length, key
 //! layer     = u128 ID | u8: 0 kept, 1 new | u32 length | if new: bytes
 //! partition = u32 prefix | u8 depth
@@ -62,6 +63,9 @@ pub enum BatchOp {
         /// All layers of the object. Any others that the key has are removed.
         layers: Box<[Layer]>,
     },
+    /// Stores an object without layers, which is described by a delta from the key's previous row. Only the store itself
+    /// creates this form of a put (`edits.rs`).
+    EditObject { name: RowKey, digest: Digest, base: Digest, delta: Bytes },
     /// Removes an object and its layers.
     DeleteObject { name: RowKey },
     /// Sets the value of a Merkle leaf.
@@ -152,6 +156,7 @@ impl WriteBatch {
             BatchOp::PutObject { name, value, layers, .. } => {
                 name.key.len() + value.len() + layers::memory_of(layers)
             }
+            BatchOp::EditObject { name, delta, .. } => name.key.len() + delta.len(),
             BatchOp::DeleteObject { name } => name.key.len(),
             BatchOp::Partition { record, .. } => record.len(),
             BatchOp::PartitionDelta { delta, .. } => delta.len(),
@@ -195,7 +200,11 @@ impl WriteBatch {
 impl BatchOp {
     /// Returns the cluster version that introduced this kind of operation.
     const fn required_version(&self) -> ClusterVersion {
-        if matches!(self, Self::TestNext) { ClusterVersion::TEST_NEXT } else { ClusterVersion::FIRST }
+        match self {
+            Self::TestNext => ClusterVersion::TEST_NEXT,
+            Self::EditObject { .. } => ClusterVersion::SECOND,
+            _ => ClusterVersion::FIRST,
+        }
     }
 
     fn encode(&self, out: &mut Vec<u8>) {
@@ -233,6 +242,13 @@ impl BatchOp {
                 partition.encode_to(out);
             }
             Self::TestNext => out.put_u8(9),
+            Self::EditObject { name, digest, base, delta } => {
+                out.put_u8(10);
+                name.encode_to(out);
+                out.put_u128_le(digest.0);
+                out.put_u128_le(base.0);
+                put_bytes(out, delta);
+            }
         }
     }
 
@@ -255,6 +271,12 @@ impl BatchOp {
             6 => Self::Meta { name: get_bytes(rest)?, value: get_bytes(rest)? },
             7 => Self::Split { partition: get(rest)? },
             9 => Self::TestNext,
+            10 => Self::EditObject {
+                name: get(rest)?,
+                digest: Digest(rest.try_get_u128_le()?),
+                base: Digest(rest.try_get_u128_le()?),
+                delta: get_bytes(rest)?,
+            },
             _ => return Err(BatchDecodeError::Newer),
         })
     }
@@ -370,6 +392,17 @@ mod tests {
             0
         );
         assert_eq!(hex(WriteBatch::new(vec![put])), expected.replace(' ', ""));
+        let edit = BatchOp::EditObject {
+            name: RowKey::default(),
+            digest: Digest(4),
+            base: Digest(5),
+            delta: "d".into(),
+        };
+        let expected = format!("0201000000 0a 01{0:024} 04{0:030} 05{0:030} 0100000064", 0);
+        assert_eq!(
+            hex(WriteBatch { version: ClusterVersion::SECOND, ops: vec![edit] }),
+            expected.replace(' ', "")
+        );
     }
 
     fn encode(batch: &WriteBatch) -> Bytes {

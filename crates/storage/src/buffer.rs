@@ -17,6 +17,7 @@ use gramme_merkle::Leaf;
 use gramme_ring::PartitionId;
 
 use crate::batch::{BatchOp, Namespace, RowKey, WriteBatch};
+use crate::edits;
 use crate::index_gaps::IndexGaps;
 use crate::layers;
 use crate::object_map::{BufferedRow, ObjectMap};
@@ -78,17 +79,34 @@ pub(crate) struct Buffer {
 }
 
 impl Buffer {
-    /// Applies a committed write batch to the store's in-memory object buffer.
-    pub(crate) fn apply(&mut self, sequence: u64, batch: WriteBatch) {
+    /// Applies a committed write batch to the store's in-memory object buffer. Returns `false` if it has skipped an edit, whose
+    /// base the log has lost.
+    pub(crate) fn apply(&mut self, sequence: u64, batch: WriteBatch) -> bool {
         debug_assert!(sequence >= self.sequence, "batches are applied in order");
         self.sequence = sequence;
+        let mut is_complete = true;
         for op in batch.ops {
-            self.apply_op(op);
+            is_complete &= self.apply_op(op);
+        }
+        is_complete
+    }
+
+    /// Returns the active memtable's row of `name`, if it has one without layers.
+    pub(crate) fn active_base(&self, name: &RowKey) -> Option<edits::Base> {
+        match self.active.objects.get(name)? {
+            BufferedRow::Data { digest, value, layers } if layers.is_empty() => {
+                Some((*digest, value.clone()))
+            }
+            BufferedRow::Data { .. } | BufferedRow::Removed => None,
         }
     }
 
-    fn apply_op(&mut self, op: BatchOp) {
+    fn apply_op(&mut self, op: BatchOp) -> bool {
         match op {
+            BatchOp::EditObject { name, digest, base, delta } => {
+                let Some(value) = edits::resolve(self, &name, base, &delta) else { return false };
+                self.active.insert(name, BufferedRow::Data { digest, value, layers: Box::default() });
+            }
             BatchOp::PutObject { name, digest, value, layers } => {
                 if name.namespace == Namespace::Index {
                     self.index_gaps.on_insert(&name);
@@ -140,6 +158,7 @@ impl Buffer {
                 self.apply_op(BatchOp::Meta { name: Bytes::from_static(b"test-next"), value });
             }
         }
+        true
     }
 
     /// Records that a partition's row has changed, by a delta of `added` bytes if it was already changed.

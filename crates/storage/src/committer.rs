@@ -26,6 +26,7 @@ use crate::batch::WriteBatch;
 use crate::buffer::Snapshot;
 use crate::checkpoint::CheckpointRequest;
 use crate::directory::Identity;
+use crate::edits;
 use crate::error::CommitError;
 use crate::events::{CommitEvent, DiskPressure};
 use crate::shared::Shared;
@@ -278,13 +279,15 @@ impl Committer {
         group
     }
 
-    fn encode(&mut self, group: &CommitGroup) {
+    /// Encodes a group into `self.frames`, and returns the number of freezes for which that encoding is valid.
+    fn encode(&mut self, group: &CommitGroup) -> u64 {
         self.frames.clear();
-        for (sequence, batch) in &group.batches {
-            encode_frame(&mut self.frames, &self.shared.store_id, *sequence, self.synced, |out| {
+        for (sequence, batch) in edits::shorten(&self.shared, &group.batches) {
+            encode_frame(&mut self.frames, &self.shared.store_id, sequence, self.synced, |out| {
                 batch.encode(out);
             });
         }
+        self.shared.buffer().freezes
     }
 
     fn handle_or_defer(&mut self, command: CommitterCommand) {
@@ -332,7 +335,7 @@ impl Committer {
         let first = group.batches[0].0;
         let version =
             group.batches.iter().map(|(_, batch)| batch.required_version()).max().unwrap_or_default();
-        self.encode(&group);
+        let mut freezes = self.encode(&group);
         let give_up_at = self.shared.options.max_space_wait.map(|wait| Instant::now() + wait);
         loop {
             self.wait_for_capacity(commands, give_up_at);
@@ -341,6 +344,10 @@ impl Committer {
             }
             if let Some(error) = self.stopped {
                 return self.report_failure(first, last, error);
+            }
+            // A replay from the new checkpoint would lack the bases of the edits.
+            if freezes != self.shared.buffer().freezes {
+                freezes = self.encode(&group);
             }
             match self.append(version, last) {
                 Ok(()) => break,

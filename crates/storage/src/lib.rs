@@ -9,6 +9,7 @@ mod compactor;
 mod corruption_marker;
 mod db;
 mod directory;
+mod edits;
 mod erase;
 mod error;
 mod events;

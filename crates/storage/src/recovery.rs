@@ -234,14 +234,16 @@ fn replay(
     let mut rewritten = BTreeSet::new();
     let mut apply = |buffer: &mut Buffer, sequence, batch: WriteBatch| {
         rewritten.extend(batch.ops.iter().filter_map(replaced_partition_record));
-        buffer.apply(sequence, batch);
+        buffer.apply(sequence, batch)
     };
     let invalid = |_| gramme_log::OpenError::corrupt(&path, "a batch is malformed");
     let Manifest { store_id, replay_from, sequence, .. } = *manifest;
     let recovered = log::recover(&path, store_id, replay_from, sequence, |frame| {
         let batch = WriteBatch::decode(&frame.batch).map_err(invalid)?;
-        apply(buffer, frame.sequence, batch);
-        Ok(())
+        let is_complete = apply(buffer, frame.sequence, batch);
+        is_complete
+            .then_some(())
+            .ok_or_else(|| gramme_log::OpenError::corrupt(&path, "an edit lacks its base"))
     });
     let writer = match (recovered, marker) {
         // A directory that is missing as a whole may have been moved by mistake.

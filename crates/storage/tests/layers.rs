@@ -5,9 +5,12 @@ mod common;
 use std::sync::Arc;
 
 use common::{TestStore, flip, layered_value, name, object, tables};
+use gramme_base::ClusterVersion;
 use gramme_engine::{EngineSizes, scan_prefix};
 use gramme_merkle::Digest;
-use gramme_storage::raw::{BatchOp, Engine, EngineKind, EngineOp, Layer, Namespace, Range, RowKey};
+use gramme_storage::raw::{
+    BatchOp, Engine, EngineKind, EngineOp, Layer, Namespace, Range, RowKey, WriteBatch,
+};
 
 /// The first bytes of the engine keys of objects and of layers.
 const TAG_DATA: u8 = 1;
@@ -181,4 +184,43 @@ fn head_is_dropped_if_log_loses_its_layer() {
     let base = layered_value(hash_row().hash, 1_000, 1).slice(100..200);
     flip(&fixture.newest_segment(), |log| memchr::memmem::find(log, &base).expect("the base"));
     assert_repair_drops_key(fixture);
+}
+
+#[test]
+fn small_changes_of_large_value_are_logged_as_edits_and_replayed() {
+    const VALUE_BYTES: usize = 100_000;
+    let mut fixture = TestStore::new(EngineKind::Lsm);
+    let mut value: Vec<u8> = (0..VALUE_BYTES).map(|at| (at * at / 7) as u8).collect();
+    for write in 0..12 {
+        let mut put = |digest| {
+            value[write * 5_000] ^= 1;
+            value.push(write as u8);
+            BatchOp::PutObject {
+                name: hint_row(),
+                digest: Digest(digest),
+                value: value.clone().into(),
+                layers: Box::default(),
+            }
+        };
+        let ops = vec![put(2 * write as u128), put(2 * write as u128 + 1)];
+        let before = fixture.store().stats().commitlog_written_bytes;
+        fixture
+            .wait_synced(fixture.store().submit(WriteBatch { version: ClusterVersion::SECOND, ops }, true));
+        let logged = (fixture.store().stats().commitlog_written_bytes - before) as usize;
+        let whole_values = usize::from(write % 4 == 0);
+        assert!(
+            (0..5_000).contains(&(logged - whole_values * VALUE_BYTES)),
+            "write {write} has logged {logged} bytes"
+        );
+        if write % 4 == 3 {
+            fixture.store().checkpoint();
+        } else {
+            fixture.crash();
+            let opened = fixture.reopen_unchecked();
+            fixture.adopt(opened);
+        }
+        assert!(
+            common::get(fixture.store(), &hint_row()).expect("a read").is_some_and(|stored| stored == value)
+        );
+    }
 }

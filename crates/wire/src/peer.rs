@@ -176,6 +176,9 @@ messages! {
         /// The state to merge: the new version, the context that it supersedes,
         /// and possibly its siblings.
         pub object: MessageObject,
+        ;
+        /// If set, `object` is an [edit](gramme_object::OutgoingObject::edit) of the value of this version.
+        pub edited: Option<Dot> => SECOND,
     }
 
     /// A read repair request, which sends a key's state to a stale replica.

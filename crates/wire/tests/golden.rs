@@ -318,6 +318,7 @@ fn peer_messages() -> Vec<PeerMessage> {
             })),
         )),
         PeerMessage::Write(Write {
+            edited: None,
             header: header(),
             key: key(),
             position: position(2),
@@ -895,6 +896,7 @@ fn second_version_messages() -> Vec<PeerMessage> {
             PeerMessage::ListKeysReply(reply) => reply.roots = roots,
             PeerMessage::ReadDigests(request) => request.durable_keys = vec![None, Some(key())],
             PeerMessage::Forward(forward) => forward.leaf_digest = Some(9),
+            PeerMessage::Write(write) => write.edited = Some(write.dot),
             _ => continue,
         }
         messages.push(message);

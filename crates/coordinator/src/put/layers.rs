@@ -4,7 +4,9 @@
 //! the layer. It then rejects every write to the key. Answering each with the layer would delay it even more. A write
 //! therefore waits while one of its missing layers is in transit (`step/src/transit.rs`), and is then sent again unchanged.
 
-use gramme_object::MessageObject;
+use std::borrow::Cow;
+
+use gramme_object::OutgoingObject;
 use gramme_ring::NodeId;
 use gramme_shard::ShardContext;
 use gramme_step::{Copies, RequestId, StepContext};
@@ -25,9 +27,9 @@ pub(super) struct Resend {
 
 impl PreparedWrite {
     /// Returns the object to send to `node`.
-    pub(super) fn object_for(&self, node: NodeId) -> MessageObject {
+    pub(super) fn object_for(&self, node: NodeId) -> Cow<'_, OutgoingObject> {
         let extended = self.resend_to(node).and_then(|resend| self.object.with_layers(&resend.added));
-        extended.as_ref().unwrap_or(&self.object).to_message()
+        extended.map_or(Cow::Borrowed(&self.object), Cow::Owned)
     }
 
     /// Returns the versions that the object for `node` may have.

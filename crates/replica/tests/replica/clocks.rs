@@ -118,6 +118,7 @@ fn write_from_fast_clock_affects_only_its_key() {
     };
     let dot = Dot::new(Actor(2), 1);
     let write = Write {
+        edited: None,
         header: harness.header(),
         key: key(),
         position: ReplicaPosition::default(),

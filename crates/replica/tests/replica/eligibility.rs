@@ -148,6 +148,7 @@ fn far_future_timestamp_is_rejected_and_does_not_shift_clock() {
     let header = harness.header();
     let position = ReplicaPosition::default();
     let write = Write {
+        edited: None,
         header,
         key: key(),
         position,

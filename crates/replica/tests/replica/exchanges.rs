@@ -61,7 +61,15 @@ impl Harness {
         let header = self.header();
         let position = ReplicaPosition::default();
         let durability = Durability::Synced;
-        let write = Write { header, key: key.clone(), position, durability, dot, object: object.into() };
+        let write = Write {
+            edited: None,
+            header,
+            key: key.clone(),
+            position,
+            durability,
+            dot,
+            object: object.into(),
+        };
         self.step(Input::Message { from: B, id: RequestId(7), message: PeerMessage::Write(write) });
         self.commit_all();
     }

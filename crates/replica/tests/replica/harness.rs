@@ -100,6 +100,7 @@ pub(crate) const LIMITS: Limits = Limits {
     string_bytes: 1 << 20,
     patch_base_bytes: Limits::DEFAULT.patch_base_bytes,
     absorb_percent: Limits::DEFAULT.absorb_percent,
+    edit_percent: Limits::DEFAULT.edit_percent,
     staged_bytes: 1 << 20,
     in_flight_bytes: 1 << 26,
     script_value_bytes: 1 << 25,
@@ -681,7 +682,8 @@ impl Harness {
         let header = self.header();
         let position = ReplicaPosition::default();
         let object = tombstone(dot, &read);
-        let write = Write { header, key: key(), position, durability, dot, object: object.into() };
+        let write =
+            Write { edited: None, header, key: key(), position, durability, dot, object: object.into() };
         self.step(Input::Message { from, id: RequestId(77), message: PeerMessage::Write(write) });
     }
 
@@ -919,7 +921,8 @@ impl Harness {
         let object = crate::peers::value(dot).encode().into();
         let header = self.header();
         let position = ReplicaPosition::default();
-        let write = Write { header, key: key(), position, durability: Durability::Synced, dot, object };
+        let write =
+            Write { edited: None, header, key: key(), position, durability: Durability::Synced, dot, object };
         self.step(Input::Message { from, id: RequestId(77), message: PeerMessage::Write(write) });
     }
 

@@ -47,6 +47,7 @@ impl Harness {
         let header = self.header_for(key);
         let position = ReplicaPosition { set: 0, index: replica_index };
         let write = Write {
+            edited: None,
             header,
             key: key.clone(),
             position,

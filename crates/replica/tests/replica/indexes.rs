@@ -225,6 +225,7 @@ pub(crate) fn hint_does_not_affect_rows() {
     let header = RequestHeader { epoch, ..harness.header() };
     let position = ReplicaPosition::default();
     let write = gramme_wire::peer::Write {
+        edited: None,
         header,
         key: key(),
         position,

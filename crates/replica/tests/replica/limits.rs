@@ -146,6 +146,7 @@ fn overwrite_statuses(pressure: DiskPressure, bytes: usize) -> [ReplicaStatus; 3
         let durability = Durability::Synced;
         let message = match kind {
             0 => PeerMessage::Write(Write {
+                edited: None,
                 header,
                 key: key(),
                 position,

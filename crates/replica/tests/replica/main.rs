@@ -9,6 +9,7 @@ mod contexts;
 mod copied_pages;
 mod degradation;
 mod directory;
+mod edits;
 mod eligibility;
 mod excerpts;
 mod exchanges;

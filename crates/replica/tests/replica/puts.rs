@@ -328,7 +328,7 @@ fn timestamps_stay_monotonic_when_clock_goes_back() {
     let partition = harness.replica.layout().partition_of(PARTITIONER.hash(key.as_bytes()));
     let header = RequestHeader { partition, ..harness.header() };
     let position = ReplicaPosition::default();
-    let write = Write { header, key, position, durability: Durability::Synced, dot, object };
+    let write = Write { edited: None, header, key, position, durability: Durability::Synced, dot, object };
     harness.step(Input::Message { from: B, id: RequestId(9), message: PeerMessage::Write(write) });
     harness.commit_all();
     assert!(timestamp(&mut harness, 3) > ahead);

@@ -85,8 +85,15 @@ impl Harness {
         let header = RequestHeader { partition: self.partition_of(&key), ..self.header() };
         let position = ReplicaPosition::default();
         let object = Object::from_write(&read, dot, sibling).encode();
-        let write =
-            Write { header, key, position, durability: Durability::Synced, dot, object: object.into() };
+        let write = Write {
+            edited: None,
+            header,
+            key,
+            position,
+            durability: Durability::Synced,
+            dot,
+            object: object.into(),
+        };
         self.step(Input::Message { from: B, id: RequestId(77), message: PeerMessage::Write(write) });
         self.commit_all();
     }

@@ -87,7 +87,7 @@ fn request_for_unknown_split_triggers_layout_fetch() {
         let object = Object::encode(&crate::peers::value(dot)).into();
         let position = ReplicaPosition::default();
         let durability = Durability::Synced;
-        PeerMessage::Write(Write { header, key: key(), position, durability, dot, object })
+        PeerMessage::Write(Write { edited: None, header, key: key(), position, durability, dot, object })
     };
     harness.sent.clear();
     harness.step(Input::Message { from: B, id: RequestId(6), message: write(new) });
