@@ -114,6 +114,12 @@ mod tests {
     }
 
     #[test]
+    fn format_is_stable() {
+        let delta = b"\x02\0\0\0ab\x01\0\0\0\x03\0\0\0\x01\0\0\0c\0\0\0\0\0\0\0\0";
+        assert_eq!(apply(b"01234", delta, 6).as_deref(), Some(&b"ab123c"[..]));
+    }
+
+    #[test]
     fn unrelated_strings_have_no_delta() {
         assert_eq!(encode(&text(10_000), &[1; 10_000], 0..10_000, USEFUL_PERCENT), None);
     }

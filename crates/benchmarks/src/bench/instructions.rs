@@ -1,5 +1,5 @@
-//! Counts the allocations and instructions of a put and a get, and compares them with the baseline in
-//! `docs/benchmarks.md`.
+//! Counts the allocations and instructions of a put, a get, a pipeline and an `MGET`, and compares them with the
+//! baseline in `docs/benchmarks.md`.
 //!
 //! Timings on a shared machine are too noisy to reveal a cost that grows by one percent per week. The
 //! allocation and instruction counts of the state machines and the wire format are deterministic, so any
@@ -16,7 +16,7 @@ use xtask::run::{build, markdown, output, require_program, root};
 const BASELINE_FILE: &str = "docs/benchmarks.md";
 /// The number of operations in the measured run. A run with zero operations is subtracted to exclude setup
 /// costs.
-const ITERATIONS: u64 = 1_000;
+const ITERATIONS: u64 = 200;
 
 /// Allocation and instruction counts, keyed by their row name in the baseline table.
 type Counts = BTreeMap<String, u64>;
@@ -66,8 +66,8 @@ fn allocations(path: &Path) -> anyhow::Result<Counts> {
 
 fn instructions(path: &Path, build: &str) -> anyhow::Result<Counts> {
     let mut counts = Counts::new();
-    for operation in ["put", "get"] {
-        let none = executed(path, operation, 0)?;
+    let none = executed(path, "put", 0)?;
+    for operation in ["put", "get", "pipeline", "MGET"] {
         let some = executed(path, operation, ITERATIONS)?;
         counts.insert(format!("{operation}, instructions{build}"), some.saturating_sub(none) / ITERATIONS);
     }

@@ -147,3 +147,19 @@ impl ShardIndexes {
         slice.adjust_size(directory.number, hashed_key, new, old);
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn row_format_is_stable() {
+        let key = Key::new("redis", "0", "name").unwrap();
+        let bucket = Directory { number: 7, is_ready: true }.bucket(&key);
+        let row = bucket.row(0x0102, key.key());
+        assert_eq!(row.row, &b"\x05redis\x01\x000\0\0\0\0\0\0\x01\x02name"[..]);
+        assert_eq!(bucket.parse(&row), Some((KeyHash(0x0102), key.clone())));
+        let lifetimes = [0, 1, 2, 3].map(|value| lifetime_of(&IndexEntry { row: row.clone(), value }));
+        assert_eq!(lifetimes, [Lifetime::Unlimited, Lifetime::Ended, Lifetime::Unknown, Lifetime::Until(3)]);
+    }
+}
