@@ -11,9 +11,10 @@ use gramme_resp::Reply;
 
 use crate::args::Args;
 use crate::error::{Outcome, too_large};
-use crate::plan::Entry;
+use crate::plan::{Entry, Plan};
 use crate::query::Query;
-use crate::set_algebra::SetOperation;
+use crate::set_algebra::{Combination, SetOperation};
+use crate::set_steps;
 use crate::unsupported::unsupported;
 
 /// The maximum number of sources that repeat an earlier one. Each costs a pass over the value, but only a few bytes of
@@ -31,8 +32,7 @@ pub struct Derived {
     pub destinations: Vec<Key>,
     /// The name under which the command is rejected if its keys cannot be locked, or `None` if it then runs without locks.
     pub required_by: Option<String>,
-    /// The operation, if the command combines sets or sorted sets. It then needs only the candidates of the other sources.
-    pub set_operation: Option<SetOperation>,
+    combination: Option<Combination>,
     compute: Box<Compute>,
 }
 
@@ -110,7 +110,7 @@ impl Derived {
         sources: Vec<Source>,
         compute: impl Fn(Sources<'_>) -> Outcome<Effect> + Send + Sync + 'static,
     ) -> Self {
-        Self { sources, destinations, required_by: None, set_operation: None, compute: Box::new(compute) }
+        Self { sources, destinations, required_by: None, combination: None, compute: Box::new(compute) }
     }
 
     /// Marks a command that would lose concurrent writes without locks. `form` names the reason.
@@ -125,8 +125,20 @@ impl Derived {
         Ok(Self { required_by: Some(name), ..self })
     }
 
-    pub(crate) fn combining(self, operation: SetOperation) -> Self {
-        Self { set_operation: Some(operation), ..self }
+    pub(crate) fn combining(self, combination: Combination) -> Self {
+        Self { combination: Some(combination), ..self }
+    }
+
+    /// Returns the operation, if the command combines sets or sorted sets. It then needs only the candidates of most sources.
+    pub fn set_operation(&self) -> Option<SetOperation> {
+        let (Combination::Sets(operation) | Combination::SortedSets(operation)) = self.combination?;
+        Some(operation)
+    }
+
+    /// Returns the same command as independent steps, if it can run that way.
+    pub fn to_steps(&self) -> Option<Plan> {
+        let Combination::Sets(operation) = self.combination? else { return None };
+        self.destinations.is_empty().then(|| set_steps::plan(&self.sources, operation))
     }
 
     /// Creates a command that reads and writes one key.

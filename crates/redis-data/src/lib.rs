@@ -13,6 +13,7 @@ pub mod plan;
 pub mod query;
 pub mod script;
 mod set_algebra;
+mod set_steps;
 pub mod several_keys;
 mod sort;
 mod sorted;

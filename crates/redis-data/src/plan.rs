@@ -9,7 +9,8 @@ use gramme_resp::{Pattern, Reply};
 use crate::error::from_command_error;
 use crate::query::Query;
 use crate::script::{ReadOnly, is_script};
-
+use crate::set_algebra::SetOperation;
+use crate::set_steps;
 use crate::sorted::{score_reply, with_scores};
 
 /// The encoded header of an array with one element.
@@ -159,7 +160,8 @@ pub enum Fold {
     First,
     Sum,
     Array,
-
+    /// Each step replies like `SMEMBERS`.
+    Sets(SetOperation),
     /// The only step pops members from the sorted set with this name, as `ZMPOP` does.
     Popped(Bytes),
 }
@@ -184,12 +186,12 @@ impl Fold {
         };
         match self {
             Self::First | Self::Sum | Self::Array => 0,
-            Self::Popped(_) => replies.iter().map(bytes).sum(),
+            Self::Sets(_) | Self::Popped(_) => replies.iter().map(bytes).sum(),
         }
     }
 
     /// Combines the replies of a Redis command's single-key operations into one reply: the first, their sum,
-    /// or an array. If any step failed, returns the first error.
+    /// an array or the result of a set operation. If any step failed, returns the first error.
     ///
     /// A step that ran in a transaction has the encoded reply of the same command with only that step's key.
     pub fn apply(self, mut replies: Vec<Reply>) -> Reply {
@@ -217,7 +219,7 @@ impl Fold {
             (None, Self::First) => replies.into_iter().next().unwrap_or(Reply::Null),
             (None, Self::Sum) => Reply::Integer(replies.iter().map(number).sum()),
             (None, Self::Array) => Reply::Array(replies.into_iter().map(element).collect()),
-
+            (None, Self::Sets(operation)) => set_steps::apply(operation, replies),
             (None, Self::Popped(name)) => popped_reply(name, replies.swap_remove(0)),
         }
     }

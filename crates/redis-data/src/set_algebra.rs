@@ -5,6 +5,7 @@
 
 use std::collections::BTreeSet;
 
+use bytes::Bytes;
 use gramme_object::{Key, Projection, Value, ValueView, parse_integer};
 use gramme_resp::Reply;
 
@@ -27,7 +28,22 @@ pub enum SetOperation {
     Difference,
 }
 
+/// An operation, and the type of the result.
+#[derive(Clone, Copy)]
+pub(crate) enum Combination {
+    Sets(SetOperation),
+    SortedSets(SetOperation),
+}
+
 impl SetOperation {
+    /// Returns the reply for the members of the result.
+    pub(crate) fn reply(self, members: impl Iterator<Item = Bytes>) -> Reply {
+        match self {
+            Self::IntersectionSize(limit) => members.take(limit).count().into(),
+            Self::Intersection | Self::Union | Self::Difference => Reply::Set(bulks(in_redis_order(members))),
+        }
+    }
+
     /// Returns the position of the source that has the candidates, or `None` if all members of all sources are needed.
     pub fn candidates<'a>(self, entries: impl Iterator<Item = Option<&'a Entry>>) -> Option<usize> {
         match self {
@@ -67,16 +83,13 @@ fn derive(
             render_set(*entry, |_| Reply::Null)?;
         }
         let members = combine(entries, operation, &[], f64::max)?.map(|(name, _)| name);
-        Ok(match operation {
-            SetOperation::IntersectionSize(limit) => Reply::from(members.take(limit).count()).into(),
-            _ if is_stored => {
-                let members: BTreeSet<_> = members.collect();
-                Effect::store(members.len(), Value::Set(members))
-            }
-            _ => Reply::Set(bulks(in_redis_order(members))).into(),
-        })
+        if !is_stored {
+            return Ok(operation.reply(members).into());
+        }
+        let members: BTreeSet<_> = members.collect();
+        Ok(Effect::store(members.len(), Value::Set(members)))
     });
-    derived.map(|derived| derived.combining(operation))
+    derived.map(|derived| derived.combining(Combination::Sets(operation)))
 }
 
 /// Plans `SINTER`, `SUNION` or `SDIFF`.

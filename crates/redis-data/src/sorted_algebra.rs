@@ -4,7 +4,7 @@
 //! The members of a set have the score 1.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BinaryHeap};
+use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 
 use bytes::Bytes;
 use gramme_object::{Score, Value, ValueView};
@@ -16,7 +16,7 @@ use crate::derived::{Derived, Effect, Sources};
 use crate::error::{Outcome, error, syntax, wrong_type};
 use crate::plan::Entry;
 use crate::set_algebra::SetOperation::{self, Difference, Intersection, IntersectionSize, Union};
-use crate::set_algebra::parse_limit;
+use crate::set_algebra::{Combination, parse_limit};
 use crate::sorted::{members_reply, parse_score};
 
 /// A function that combines two scores of a member.
@@ -89,8 +89,7 @@ pub(crate) fn combine(
         // Redis starts with the smallest source, and the order affects the rounding of a sum.
         order.sort_by_key(|index| length(entries[*index]));
     }
-    let mut cursors = Vec::<Cursor<'_>>::new();
-    let mut heads = BinaryHeap::<Reverse<Head>>::new();
+    let mut cursors = Vec::new();
     // A command that repeats its only key has read it once, and also decodes it once.
     let address = |index: usize| entries[index].map(std::ptr::from_ref);
     let candidates = operation.candidates(entries.iter().copied()).map(|at| entries[at]);
@@ -102,12 +101,33 @@ pub(crate) fn combine(
             }
             (entry, _) => members_of(entry)?,
         };
-        let mut cursor = Cursor { members, weights: weights.collect() };
-        heads.extend(cursor.advance(cursors.len()));
-        cursors.push(cursor);
+        cursors.push(Cursor { members, weights: weights.collect() });
     }
+    Ok(merge(cursors, operation, aggregate))
+}
+
+/// Like [`combine`], but for sets that are given by their members.
+pub(crate) fn combine_names(
+    sets: impl Iterator<Item = BTreeSet<Bytes>>,
+    operation: SetOperation,
+) -> impl Iterator<Item = Bytes> {
+    let cursor = |set: BTreeSet<Bytes>| Cursor {
+        members: Box::new(set.into_iter().map(|name| (name, Score::default()))),
+        weights: vec![1.0],
+    };
+    merge(sets.map(cursor).collect(), operation, f64::max).map(|(name, _)| name)
+}
+
+fn merge(
+    mut cursors: Vec<Cursor<'_>>,
+    operation: SetOperation,
+    aggregate: Aggregate,
+) -> impl Iterator<Item = (Bytes, Score)> {
+    let all_sources: usize = cursors.iter().map(|cursor| cursor.weights.len()).sum();
+    let mut heads: BinaryHeap<_> =
+        cursors.iter_mut().enumerate().filter_map(|(at, cursor)| cursor.advance(at)).collect();
     let defined = |number: f64| Score::new(number).unwrap_or_default();
-    Ok(std::iter::from_fn(move || {
+    std::iter::from_fn(move || {
         loop {
             let lowest = &heads.peek()?.0;
             let name = lowest.name.clone();
@@ -129,14 +149,14 @@ pub(crate) fn combine(
             }
             let is_kept = match operation {
                 Union => true,
-                Intersection | IntersectionSize(_) => sources == entries.len(),
+                Intersection | IntersectionSize(_) => sources == all_sources,
                 Difference => is_in_first && sources == 1,
             };
             if is_kept {
                 return Some((name, total));
             }
         }
-    }))
+    })
 }
 
 /// Plans a command on sorted sets. Its first argument is a destination if its name ends in `STORE`.
@@ -186,5 +206,5 @@ pub(crate) fn zcombine(args: &mut Args<'_>, mut operation: SetOperation) -> Outc
             }
         })
     });
-    derived.map(|derived| derived.combining(operation))
+    derived.map(|derived| derived.combining(Combination::SortedSets(operation)))
 }

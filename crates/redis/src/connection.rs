@@ -367,8 +367,9 @@ impl Connection {
             self.memory.end_transfer();
             spec = Box::pin(scripts::commands::resolve(&self.session, spec, &mut words)).await;
         }
+        let is_pipelined = batch.commands > 0 || !self.input.is_empty();
         let mut memory = self.request_memory(batch);
-        let work = plan_command(&mut memory, spec, words)
+        let work = plan_command(&mut memory, spec, words, is_pipelined)
             .await
             .inspect_err(|_| record_rejected(memory.session, counted))?;
         Ok(Unit {
@@ -710,6 +711,7 @@ async fn plan_command(
     memory: &mut RequestMemory<'_>,
     spec: &CommandSpec,
     words: Vec<Bytes>,
+    is_pipelined: bool,
 ) -> Outcome<Work> {
     let bytes =
         words.iter().map(|word| word.len() + 2 * size_of::<Bytes>()).sum::<usize>() + size_of::<[Bytes; 4]>();
@@ -724,7 +726,8 @@ async fn plan_command(
             (Box::pin(scripts::locate(memory, plan, false)).await?, bytes)
         }
         ("multi" | "discard" | "watch" | "quit" | "reset", _) | (_, None) => {
-            (spec.plan(memory.session, words), bytes)
+            let plan = spec.plan(memory.session, words);
+            (if is_pipelined { plan.among_others() } else { plan }, bytes)
         }
         (_, Some(multi)) => {
             if spec.name() == "select" {

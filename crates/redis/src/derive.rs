@@ -66,7 +66,7 @@ impl Executor<'_> {
         if !derived.destinations.is_empty() {
             self.check_can_copy()?;
         }
-        let entries = match derived.set_operation {
+        let entries = match derived.set_operation() {
             Some(operation) => self.read_sets(&derived.sources, operation).await?,
             None => self.read_sources(&derived.sources).await?,
         };

@@ -69,6 +69,17 @@ impl Plan {
     pub(crate) fn read(key: Key, query: Query) -> Self {
         data::Plan::read(key, query).into()
     }
+
+    /// Replaces a barrier with steps if the command allows that, so that it can run together with other commands.
+    pub(crate) fn among_others(self) -> Self {
+        if let Self::Barrier(barrier) = &self
+            && let BarrierCommand::Derive(derived) = &**barrier
+            && let Some(steps) = derived.to_steps()
+        {
+            return steps.into();
+        }
+        self
+    }
 }
 
 impl<S> Plan<S> {
@@ -101,10 +112,10 @@ impl<S> Plan<S> {
     }
 
     /// Replaces the steps, if the plan has any.
-    pub(crate) fn map_steps<T>(self, map: impl FnOnce(Vec<S>) -> Vec<T>) -> Plan<T> {
+    pub(crate) fn map_steps<T>(self, map: impl FnOnce(Vec<S>, &Fold) -> Vec<T>) -> Plan<T> {
         match self {
             Self::Done(reply) => Plan::Done(reply),
-            Self::Steps(steps, fold) => Plan::Steps(map(steps), fold),
+            Self::Steps(steps, fold) => Plan::Steps(map(steps, &fold), fold),
             Self::Barrier(barrier) => Plan::Barrier(barrier),
             Self::PubSub(command) => Plan::PubSub(command),
         }

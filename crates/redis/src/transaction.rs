@@ -31,7 +31,7 @@ use crate::listing::ClientInput;
 use crate::locks::{Copies, LockRequest, is_move};
 use crate::memory::RequestMemory;
 use crate::operation::StepGroup;
-use crate::plan::{Action, BarrierCommand, Derived, Effect, Plan, Step, as_ok};
+use crate::plan::{Action, BarrierCommand, Derived, Effect, Fold, Plan, Step, as_ok};
 use crate::scripts::commands::ScriptCommand;
 use crate::scripts::{ReadOnly, is_script, locate, max_job_bytes, script_step};
 use crate::session::{Args, ConnectionState, KeyTypes, Multi, Session};
@@ -144,7 +144,9 @@ async fn plan_block(
     for words in multi.commands {
         // An earlier command in the transaction may have selected another database.
         let mut call = match CommandSpec::lookup_authorized(memory.session, &words) {
-            Ok(spec) => Call { spec: Some(spec), plan: spec.plan(memory.session, words.clone()) },
+            Ok(spec) => {
+                Call { spec: Some(spec), plan: spec.plan(memory.session, words.clone()).among_others() }
+            }
             Err(denied) => Call { spec: None, plan: denied.into() },
         };
         // The scripts of a watched block run on the watched key.
@@ -370,7 +372,7 @@ impl Transaction {
         for Part { calls, mut by_key } in self.parts {
             for Call { spec, plan } in calls {
                 let next_step = |key: &Key| by_key.get_mut(key)?.steps.pop_front();
-                let plan = plan.map_steps(|keys| {
+                let plan = plan.map_steps(|keys, _| {
                     let mut steps = Vec::with_capacity(keys.len());
                     steps.extend(keys.iter().filter_map(next_step));
                     debug_assert_eq!(steps.len(), keys.len(), "each key has a step");
@@ -452,12 +454,12 @@ impl Part {
         for QueuedCall { call, words } in block {
             let name = call.name();
             let words = &words[..];
-            let plan = std::mem::replace(&mut call.plan, Reply::Null.into()).map_steps(|steps| {
+            let plan = std::mem::replace(&mut call.plan, Reply::Null.into()).map_steps(|steps, fold| {
                 let keys = steps.iter().map(|step| step.key.clone()).collect();
                 let count = steps.len();
                 for (nth, step) in steps.into_iter().enumerate() {
                     let own = uses.entry(step.key.clone()).or_insert_with(|| Vec::with_capacity(1));
-                    own.push(KeyUse { step, position, name, words, nth, count });
+                    own.push(KeyUse { step, position, name, words, fold: fold.clone(), nth, count });
                     position += 1;
                 }
                 keys
@@ -534,6 +536,7 @@ struct KeyUse<'a> {
     position: usize,
     name: &'static str,
     words: &'a [Bytes],
+    fold: Fold,
     nth: usize,
     count: usize,
 }
@@ -541,7 +544,14 @@ struct KeyUse<'a> {
 impl KeyUse<'_> {
     /// Returns the command that performs only this step.
     fn command(&self) -> Vec<Bytes> {
-        single_key_command(self.words, self.nth, self.count)
+        match self.fold {
+            Fold::Sets(_) => {
+                vec![Bytes::from_static(b"smembers"), Bytes::copy_from_slice(self.step.key.key())]
+            }
+            Fold::First | Fold::Sum | Fold::Array | Fold::Popped(_) => {
+                single_key_command(self.words, self.nth, self.count)
+            }
+        }
     }
 }
 
@@ -655,7 +665,7 @@ mod tests {
         };
         match command {
             "|" => BarrierCommand::DbSize("0").into(),
-            _ => Plan::Steps(command.as_bytes()[1..].iter().map(step).collect(), crate::plan::Fold::First),
+            _ => Plan::Steps(command.as_bytes()[1..].iter().map(step).collect(), Fold::First),
         }
     }
 

@@ -51,6 +51,8 @@ pub(crate) struct Memtable {
     /// The size of those partitions' rows, each of which a checkpoint writes in full.
     partition_bytes: u64,
     bytes: u64,
+    /// The size of all inserted rows, including those that have been replaced.
+    inserted_bytes: u64,
 }
 
 /// The state that a checkpoint writes to the engine and the manifest.
@@ -233,6 +235,11 @@ impl Buffer {
         self.frozen = None;
     }
 
+    /// Returns the bytes that a replay of the active memtable's batches would copy.
+    pub(crate) const fn inserted_bytes(&self) -> u64 {
+        self.active.inserted_bytes
+    }
+
     /// Returns the combined size of both memtables in bytes.
     pub(crate) fn bytes(&self) -> u64 {
         self.memtables().map(|memtable| memtable.bytes).sum()
@@ -294,6 +301,7 @@ impl Memtable {
         };
         let added = ROW_OVERHEAD_BYTES + name.key.len() as u64;
         self.bytes += added + cost(&row);
+        self.inserted_bytes += cost(&row);
         if let Some(old) = self.objects.insert(name, row) {
             self.bytes -= added + cost(&old);
         }

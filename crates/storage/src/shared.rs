@@ -232,9 +232,13 @@ impl Shared {
     /// not the buffer.
     pub(crate) fn is_checkpoint_due(&self) -> bool {
         const LOG_GROWTH_FACTOR: u64 = 4;
+        /// Edits hardly grow the log either, but a replay copies the whole value for each.
+        const COPY_FACTOR: u64 = 64;
         let threshold = self.checkpoint_limits().bytes;
         let buffer = self.buffer();
-        let is_large = buffer.active_bytes() > threshold || buffer.bytes() > self.options.buffer_bytes;
+        let is_large = buffer.active_bytes() > threshold
+            || buffer.bytes() > self.options.buffer_bytes
+            || buffer.inserted_bytes() > COPY_FACTOR * threshold;
         let left = self.replay_bytes_left.load(Ordering::Relaxed);
         is_large || self.replay_bytes.load(Ordering::Relaxed) > left + LOG_GROWTH_FACTOR * threshold
     }

@@ -224,3 +224,28 @@ fn small_changes_of_large_value_are_logged_as_edits_and_replayed() {
         );
     }
 }
+
+#[test]
+fn edits_start_checkpoint_that_bounds_replay() {
+    let mut fixture = TestStore::new(EngineKind::Lsm);
+    fixture.options.checkpoint_bytes = 200_000;
+    fixture.options.checkpoint_interval = std::time::Duration::from_hours(1);
+    fixture.reopen();
+    let value = bytes::Bytes::from(vec![7; 100_000]);
+    let logged = fixture.store().stats().commitlog_written_bytes;
+    // An edit adds less than 200 bytes to the log, so the log alone would start no checkpoint.
+    for digest in 0..2_000 {
+        let put = BatchOp::PutObject {
+            name: hint_row(),
+            digest: Digest(digest),
+            value: value.clone(),
+            layers: Box::default(),
+        };
+        let batch = WriteBatch { version: ClusterVersion::SECOND, ops: vec![put] };
+        fixture.wait_synced(fixture.store().submit(batch, true));
+        if fixture.store().stats().commitlog_written_bytes - logged > 200_000 {
+            return assert!(digest < 500, "the value was not logged whole again after a checkpoint");
+        }
+    }
+    panic!("the log has not grown");
+}

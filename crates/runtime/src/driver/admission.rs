@@ -38,6 +38,7 @@ const BUSY_BACKOFF_STEP: Duration = Duration::from_millis(22);
 const MAX_PATIENT_WAIT_MS: u32 = 60_000;
 
 /// The permits for the requests of a node.
+#[cfg_attr(test, derive(Clone))]
 pub(super) struct Admission {
     shards: Vec<ShardPools>,
     /// A permit covers one page, so a slow client holds none, and a short `SCAN` does not wait for a long `KEYS`.
@@ -52,6 +53,7 @@ pub(super) struct Admission {
     max_requests: u64,
 }
 
+#[cfg_attr(test, derive(Clone))]
 struct ShardPools {
     /// The gets, puts and queries of clients.
     running: Arc<FairPool<ClientId>>,
@@ -203,6 +205,7 @@ impl Admission {
 
 /// The attempts of a read or write whose coordinator or replicas are overloaded. They share one request timeout, so that a
 /// write cannot start after a client has waited for that long.
+#[derive(Clone, Copy)]
 pub(super) struct Attempts {
     started_at: Instant,
     retries: u32,

@@ -5,6 +5,9 @@
 
 use std::ops::Range;
 
+use futures_util::StreamExt;
+use futures_util::future::BoxFuture;
+use futures_util::stream::FuturesUnordered;
 use gramme_api::{ClientRequest, Response};
 use gramme_connections::turns;
 use gramme_quorum::{DEFAULT_TIMEOUT_MS, RetryClass};
@@ -20,10 +23,16 @@ pub struct Batch<'a> {
     requests: Requests,
     /// The positions of the requests that have not been admitted.
     unsent: Range<usize>,
-    /// The attempts of the requests that were admitted together.
-    attempts: Attempts,
-    /// The requests that have met an overload. They are repeated together, once no other is in flight.
-    overloaded: Vec<Completion>,
+    /// The attempts of each request that has left `unsent`.
+    attempts: Vec<Attempts>,
+    /// The requests that have met an overload, and wait for their next attempt.
+    pauses: FuturesUnordered<BoxFuture<'static, Paused>>,
+}
+
+/// A request after its pause, with its next attempt if it has one.
+struct Paused {
+    overloaded: Completion,
+    attempts: Option<Attempts>,
 }
 
 impl<'a> Batch<'a> {
@@ -34,8 +43,8 @@ impl<'a> Batch<'a> {
             handle,
             requests: handle.requests(),
             unsent: 0..count,
-            attempts: Attempts::start(),
-            overloaded: Vec::new(),
+            attempts: Vec::with_capacity(count),
+            pauses: FuturesUnordered::new(),
         }
     }
 
@@ -58,67 +67,75 @@ impl<'a> Batch<'a> {
         &mut self,
         attempt: impl Fn(usize, u32) -> ClientRequest,
     ) -> Option<Completion> {
+        let handle = self.handle;
         loop {
-            if !self.requests.is_empty() {
-                let completion = self.requests.next().await;
-                match completion.response.as_ref().is_some_and(is_overload) {
-                    true => self.overloaded.push(completion),
-                    false => return Some(completion),
-                }
-            } else if self.overloaded.is_empty() {
+            if self.requests.is_empty() && self.pauses.is_empty() {
                 let first = self.unsent.next()?;
                 if let Some(rejected) = self.admit(first, &attempt).await {
                     return Some(Completion { position: first, response: Some(rejected), permit: None });
                 }
-            } else if self.attempts.back_off().await {
-                for Completion { position, permit, .. } in self.overloaded.drain(..) {
-                    let request = attempt(position, self.attempts.timeout_ms);
-                    self.handle.send(
-                        &mut self.requests,
-                        self.handle.shard_of(&request),
-                        request,
-                        position,
-                        permit,
-                    );
+            }
+            self.admit_without_waiting(&attempt);
+            tokio::select! {
+                biased;
+                completion = self.requests.next(), if !self.requests.is_empty() => {
+                    if !completion.response.as_ref().is_some_and(is_overload) {
+                        return Some(completion);
+                    }
+                    let mut attempts = self.attempts[completion.position];
+                    self.pauses.push(Box::pin(async move {
+                        Paused { overloaded: completion, attempts: attempts.back_off().await.then_some(attempts) }
+                    }));
                 }
-            } else {
-                let failed = self.overloaded.pop()?;
-                self.handle
-                    .shared
-                    .record_retries_exhausted(Operation::from_request(&attempt(failed.position, 0)));
-                return Some(failed);
+                Some(Paused { overloaded, attempts }) = self.pauses.next() => {
+                    let position = overloaded.position;
+                    let Some(attempts) = attempts else {
+                        handle.shared.record_retries_exhausted(Operation::from_request(&attempt(position, 0)));
+                        return Some(overloaded);
+                    };
+                    self.attempts[position] = attempts;
+                    let request = attempt(position, attempts.timeout_ms);
+                    handle.send(&mut self.requests, handle.shard_of(&request), request, position, overloaded.permit);
+                }
             }
         }
     }
 
-    /// Waits until the request at `first` is admitted, and sends it with all further ones that need not wait. Waiting with
-    /// the permits of others could deadlock. Returns the response to the first if it is not admitted.
+    /// Waits until the request at `position` is admitted, and sends it. Returns its response if it is not admitted.
+    ///
+    /// No other request may be in flight, because waiting with the permits of others could deadlock.
     async fn admit(
         &mut self,
-        first: usize,
+        position: usize,
         attempt: &impl Fn(usize, u32) -> ClientRequest,
     ) -> Option<Response> {
         let handle = self.handle;
-        let request = attempt(first, DEFAULT_TIMEOUT_MS);
+        let request = attempt(position, DEFAULT_TIMEOUT_MS);
         let shard = handle.shard_of(&request);
         let permit = match self.try_admit(shard, &request) {
             Some(permit) => Some(permit),
             None => Box::pin(handle.admission().admit_patient(shard, &handle.client_id)).await,
         };
+        self.attempts.push(Attempts::start());
         if permit.is_none() {
             handle.shared.record_retries_exhausted(Operation::from_request(&request));
             return Some(handle.reject(&request));
         }
-        self.attempts = Attempts::start();
-        handle.send(&mut self.requests, shard, request, first, permit);
+        handle.send(&mut self.requests, shard, request, position, permit);
+        None
+    }
+
+    /// Sends the next requests, up to the first that would have to wait for admission.
+    fn admit_without_waiting(&mut self, attempt: &impl Fn(usize, u32) -> ClientRequest) {
+        let mut attempts = None;
         while !self.unsent.is_empty() {
             let request = attempt(self.unsent.start, DEFAULT_TIMEOUT_MS);
-            let shard = handle.shard_of(&request);
-            let Some(permit) = self.try_admit(shard, &request) else { break };
-            handle.send(&mut self.requests, shard, request, self.unsent.start, Some(permit));
+            let shard = self.handle.shard_of(&request);
+            let Some(permit) = self.try_admit(shard, &request) else { return };
+            self.handle.send(&mut self.requests, shard, request, self.unsent.start, Some(permit));
+            self.attempts.push(*attempts.get_or_insert_with(Attempts::start));
             self.unsent.start += 1;
         }
-        None
     }
 
     fn try_admit(&self, shard: usize, request: &ClientRequest) -> Option<RequestPermit> {

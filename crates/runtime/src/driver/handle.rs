@@ -516,6 +516,17 @@ impl Handle {
         requests.send(&self.queues.workers, shard, request, position, permit);
     }
 
+    /// Returns a handle whose requests arrive in `queue`, instead of at the workers.
+    #[cfg(test)]
+    pub(super) fn diverted_to(&self, queue: &RequestQueue) -> Self {
+        let RequestQueues { replica, workers, admission } = &*self.queues;
+        let workers = vec![queue.clone(); workers.len()];
+        Self::new(
+            RequestQueues { replica: Arc::clone(replica), workers, admission: admission.clone() },
+            Arc::clone(&self.shared),
+        )
+    }
+
     /// Sends a request that needs no admission, and whose response does not matter.
     pub(super) fn notify(&self, request: ClientRequest) {
         self.send(&mut Requests::new(None), self.shard_of(&request), request, 0, None);

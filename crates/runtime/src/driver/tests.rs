@@ -21,7 +21,7 @@ use gramme_config::config::Config;
 use gramme_config::ring_file::RingFile;
 use gramme_index::{IndexName, Query};
 use gramme_object::{Command, Content, Expiry, Key, WriteOp};
-use gramme_quorum::{GetOptions, PutError, PutOptions, Quorum};
+use gramme_quorum::{GetError, GetOptions, PutError, PutOptions, Quorum};
 use gramme_ring::NodeId;
 use gramme_storage::raw::EngineKind;
 use gramme_transport::raw::{Connection, ConnectionEvent, Endpoint, Frame, Kind, Protocol};
@@ -678,6 +678,28 @@ async fn requests_beyond_limit_wait_instead_of_failing() {
     for response in futures_util::future::join_all(puts).await {
         assert!(matches!(response, Some(Response::Put(Ok(_)))), "{response:?}");
     }
+    cluster.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn overloaded_request_is_repeated_while_another_of_its_batch_hangs() {
+    let directory = bootstrap_cluster();
+    let cluster = Cluster::start(directory.path(), 11).await;
+    let (queue, mut worker) = mpsc::unbounded_channel();
+    let handle = cluster.nodes[&1].handle.diverted_to(&queue);
+    let mut batch = super::Batch::new(&handle, 2);
+    let get =
+        |at: usize, _| ClientRequest::Get(ClientGet::new(key_of(&at.to_string()), GetOptions::default()));
+    let serve = async {
+        let hanging = worker.recv().await.expect("a request");
+        for error in [GetError::Overloaded, GetError::ClockSkew] {
+            let repeated = timeout(SECOND, worker.recv()).await.expect("no wait for the other request");
+            repeated.expect("a request").reply.send(Response::Get(Err(error)));
+        }
+        hanging
+    };
+    let (ended, _hanging) = tokio::join!(batch.next(get), serve);
+    assert!(matches!(ended, Some((1, Some(Response::Get(Err(GetError::ClockSkew)))))), "{ended:?}");
     cluster.stop().await;
 }
 

@@ -1035,7 +1035,7 @@ mod tests {
         cache.insert(&hashed_key(1_000), cached(MAX_PACKED_BYTES), true);
         assert_eq!([read(&mut cache, 0..900), read(&mut cache, 0..900)], [900, 0]);
         let decoded = (0..900).filter(|number| cache.cached(&hashed_key(*number)).is_some()).count();
-        assert_eq!(decoded, MAX_ATTACHED_ENTRIES + MAX_DECODED_ENTRIES);
+        assert_eq!(decoded, MAX_DECODED_ENTRIES);
         assert!(cache.cached(&hashed_key(1_000)).is_some());
     }
 
@@ -1062,7 +1062,7 @@ mod tests {
 
     fn use_other_keys(cache: &mut ObjectCache) {
         for number in (2..).take(MAX_ATTACHED_ENTRIES) {
-            cache.insert(&hashed_key(number), cached(10), true);
+            cache.insert(&hashed_key(number), cached(MAX_PACKED_BYTES), true);
         }
         cache.evict(u64::MAX);
     }

@@ -160,6 +160,18 @@ fn scripts_and_transactions_use_strict_keys() -> anyhow::Result<()> {
     rename_is_rejected(&mut one)
 }
 
+#[test]
+fn set_operation_does_not_divide_block_without_locks() -> anyhow::Result<()> {
+    let cluster = TestCluster::start(3)?;
+    props(&cluster, "coordinator=any")?;
+    let [mut one, mut other] = strict_clients(&cluster)?;
+    let block = "MULTI\nSADD lock:set a\nSINTER lock:set none\nSREM lock:set a\nEXEC";
+    concurrently([&mut one, &mut other], |client| {
+        (0..50).try_for_each(|_| client.expect(block, "+OK|+QUEUED|+QUEUED|+QUEUED|*3|:1|*0|:1|"))
+    })
+    .map(drop)
+}
+
 /// Runs the commands that can name several keys, and those for bitmaps and HyperLogLogs, in each possible way.
 fn commands_on_one_key_work(client: &mut RawClient, key: &str) -> anyhow::Result<()> {
     let popped = format!("*2|${}|{key}|*1|*2|$1|5|$1|6|", key.len());
