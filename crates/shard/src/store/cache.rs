@@ -666,6 +666,14 @@ impl ObjectCache {
         }
     }
 
+    /// Like [`Self::cached`], but only for a key with pending work, such as a staged write.
+    pub(super) fn pending(&self, hashed_key: &HashedKey) -> Option<&CachedObject> {
+        match self.pending.get(hashed_key)? {
+            PendingEntry::Loaded { cached, .. } => Some(cached),
+            PendingEntry::Loading { .. } => None,
+        }
+    }
+
     /// Returns the durable state of a key for a foreground read, if its row is packed.
     pub(super) fn read_packed(&mut self, hashed_key: &HashedKey) -> Option<Object> {
         if self.pending.contains_key(hashed_key) { None } else { self.working_set.read_packed(hashed_key) }
@@ -813,6 +821,7 @@ mod tests {
     use gramme_vclock::{Actor, Context, Dot};
 
     use super::*;
+    use crate::store::decode_cached;
 
     pub(super) fn hashed_key(number: u64) -> HashedKey {
         let key = Key::new("default", "b", format!("{number:06}")).expect("valid parts");
@@ -1075,7 +1084,7 @@ mod tests {
             let message = Bytes::from([&name.key.as_bytes()[..], &encoded[..]].concat());
             let key_bytes = name.key.as_bytes().len();
             let key = Key::from_bytes(message.slice(..key_bytes)).expect("a key");
-            let received = crate::store::decode_cached(message.slice(key_bytes..).into()).expect("an object");
+            let received = decode_cached(message.slice(key_bytes..).into()).expect("an object");
             let mut cache = ObjectCache::new(1);
             cache.insert(&HashedKey { key, ..name }, received, true);
             use_other_keys(&mut cache);

@@ -331,7 +331,7 @@ impl ShardStore {
 
     /// Returns `true` if a key's newest state is not durable yet, so that a crash could undo it.
     pub fn is_staged(&self, cx: &StepContext, hashed_key: &HashedKey) -> bool {
-        self.cache.cached(hashed_key).is_some_and(|cached| cached.is_staged(cx))
+        self.cache.pending(hashed_key).is_some_and(|cached| cached.is_staged(cx))
             || self.pages.contains(hashed_key)
     }
 
