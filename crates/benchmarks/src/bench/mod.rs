@@ -49,7 +49,7 @@ pub(crate) struct Args {
 enum BenchCommand {
     /// Measure the CPU time of every Redis command, and of HTTP, the Rust client and the CLI
     Commands(commands::Options),
-    /// Count the allocations and instructions of a put and a get, and compare them with docs/benchmarks.md
+    /// Count the allocations and instructions of requests, and compare them with docs/benchmarks.md
     Path {
         /// Use the test build instead of the `dist` profile (the baseline requires the environment variables
         /// of .ci/run)

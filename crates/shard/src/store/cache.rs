@@ -54,7 +54,7 @@ const VERSION_OVERHEAD_BYTES: usize = 128;
 const MAX_SKIPPED_ENTRIES: usize = 64;
 /// The most by which one step shrinks the working set after its limit was lowered. More would stall the worker.
 const MAX_SHRINK_BYTES: u64 = 16 << 20;
-/// The number of recently changed large entries that may still share their memory with a message. A key that is written
+/// The number of recently changed large or hot entries that may still share their memory with a message. A key that is written
 /// constantly is then not copied for each write.
 const MAX_ATTACHED_ENTRIES: usize = 16;
 /// The number of packed rows that also keep their decoded object, which does not count toward the limit in bytes.
@@ -135,16 +135,10 @@ struct UnpackedRow {
 }
 
 impl Row {
-    /// Creates a row that is packed if it is small, and otherwise attached.
-    fn new(hashed_key: HashedKey, cached: CachedObject) -> Self {
-        match can_pack(&hashed_key, &cached) {
-            true => {
-                let key = hashed_key.key.as_bytes();
-                let buffer = Bytes::from([&key[..], &cached.stored.head()[..]].concat());
-                Self::Packed { buffer, key_len: key.len() as u32, decoded: None }
-            }
-            false => Self::Unpacked(Box::new(UnpackedRow { hashed_key, cached, is_attached: true })),
-        }
+    fn packed(hashed_key: &HashedKey, cached: &CachedObject) -> Self {
+        let key = hashed_key.key.as_bytes();
+        let buffer = Bytes::from([&key[..], &cached.stored.head()[..]].concat());
+        Self::Packed { buffer, key_len: key.len() as u32, decoded: None }
     }
 
     fn has_key(&self, hashed_key: &HashedKey) -> bool {
@@ -171,7 +165,7 @@ impl Row {
         }
     }
 
-    /// Moves the row and its key to new allocations that hold nothing else.
+    /// Moves the row and its key to new allocations that hold nothing else, and packs the row if it is small.
     fn reallocate(&mut self) {
         match self {
             Self::Packed { buffer, decoded, .. } => {
@@ -180,6 +174,9 @@ impl Row {
             }
             // The row is attached again once it is durable.
             Self::Unpacked(row) if row.cached.staged.is_some() => {}
+            Self::Unpacked(row) if can_pack(&row.hashed_key, &row.cached) => {
+                *self = Self::packed(&row.hashed_key, &row.cached)
+            }
             Self::Unpacked(row) => {
                 let hashed_key = HashedKey { key: row.hashed_key.key.detached(), ..row.hashed_key };
                 let mut moved =
@@ -296,6 +293,8 @@ struct WorkingSet {
     entries: Entries,
     /// The entries that still need [`Row::reallocate`], oldest first.
     attached: VecDeque<EntryId>,
+    /// The keys that have settled last, each in a place that its ID selects. A key that is still here when it settles is hot.
+    settled: [EntryId; MAX_ATTACHED_ENTRIES],
     /// The packed rows that were decoded, oldest first.
     decoded: VecDeque<EntryId>,
     /// The queue of each [`Tier`]. Together, they have each entry once.
@@ -311,6 +310,7 @@ impl WorkingSet {
             seed,
             entries: Entries::new(),
             attached: VecDeque::new(),
+            settled: [EntryId(0); MAX_ATTACHED_ENTRIES],
             decoded: VecDeque::new(),
             queues: Default::default(),
             pool: pool::PoolState::default(),
@@ -433,12 +433,17 @@ impl WorkingSet {
             self.remove(id);
             return;
         };
-        let row = Row::new(hashed_key, cached);
-        let is_attached = |entry: &Entry| matches!(&entry.row, Row::Unpacked(row) if row.is_attached);
-        if matches!(row, Row::Unpacked(_)) && !self.entries.get(id).is_some_and(is_attached) {
+        let is_hot = std::mem::replace(&mut self.settled[id.0 as usize % MAX_ATTACHED_ENTRIES], id) == id;
+        let is_packed = !is_hot && can_pack(&hashed_key, &cached);
+        let mut new_row = |hashed_key, cached| {
+            if is_packed {
+                return Row::packed(&hashed_key, &cached);
+            }
             self.attached.push_back(id);
-        }
+            Row::Unpacked(Box::new(UnpackedRow { hashed_key, cached, is_attached: true }))
+        };
         let Some(entry) = self.entries.get_mut(id).filter(|_| current == Some(tier)) else {
+            let row = new_row(hashed_key, cached);
             self.remove(id);
             return self.enqueue(id, row, tier, bytes);
         };
@@ -446,7 +451,10 @@ impl WorkingSet {
         queue.bytes = queue.bytes + u64::from(bytes) - u64::from(entry.bytes);
         entry.bytes = bytes;
         entry.is_used |= usage != Usage::Background;
-        entry.row = row;
+        match &mut entry.row {
+            Row::Unpacked(row) if row.is_attached => row.cached = cached,
+            row => *row = new_row(hashed_key, cached),
+        }
     }
 
     /// Reduces all but the most recently changed or decoded entries to the memory for which they are counted.
