@@ -175,7 +175,7 @@ impl Row {
             // The row is attached again once it is durable.
             Self::Unpacked(row) if row.cached.staged.is_some() => {}
             Self::Unpacked(row) if can_pack(&row.hashed_key, &row.cached) => {
-                *self = Self::packed(&row.hashed_key, &row.cached)
+                *self = Self::packed(&row.hashed_key, &row.cached);
             }
             Self::Unpacked(row) => {
                 let hashed_key = HashedKey { key: row.hashed_key.key.detached(), ..row.hashed_key };
