@@ -162,6 +162,8 @@ pub(crate) struct PendingGet {
     r: QuorumSpec,
     pr: u8,
     sloppy: bool,
+    /// Whether the get must not miss a write that a quorum of owners has, while they are reachable.
+    prefers_owners: bool,
     /// Whether the get must query all replicas from the start.
     read_all: bool,
     /// The time until which the get waits for an owner at this site, if it [needs one](needs_site_owner).
@@ -394,6 +396,8 @@ impl Coordinator {
         get: CheckedGet,
     ) {
         let parameters = get.order.coordinator().map(|_| Box::new(get.clone()));
+        let prefers_owners = matches!(requester, GetRequester::PendingPut(_))
+            || get.hashed_key.key.is_crdt() && get.ordering == CommandOrdering::Serial;
         let CheckedGet {
             order,
             hashed_key,
@@ -420,6 +424,7 @@ impl Coordinator {
             r,
             pr,
             sloppy,
+            prefers_owners,
             // These requesters have already found that the replicas disagree.
             read_all: read_all || matches!(requester, GetRequester::Item(_) | GetRequester::Listing(_)),
             site_wait_end: (needs_site_owner && parameters.is_none())
@@ -447,6 +452,9 @@ impl Coordinator {
         if get.sloppy {
             get.state.fsm.allow_fallbacks(max_fallbacks(local.cluster, get.state.hashed_key.partition));
             assign_fallbacks_for_unreachable(local, get.hashed_key.partition, &mut get.fsm, None);
+        }
+        if get.prefers_owners {
+            get.fsm.prefer_owners();
         }
         let partition = get.hashed_key.partition;
         if let Some(end) = get.site_wait_end {

@@ -236,6 +236,8 @@ pub struct GetFsm {
     session: Context,
     /// The owners of which one must reply. See [`Self::await_one_of`].
     awaited: Vec<NodeId>,
+    /// See [`Self::prefer_owners`].
+    prefers_owners: bool,
     /// The versions that a get first saw in the replies to its follow-up requests. They never trigger another
     /// dot query.
     from_queries: Vec<Dot>,
@@ -264,6 +266,7 @@ impl GetFsm {
             tracker: QuorumTracker::new(sets),
             session,
             awaited: Vec::new(),
+            prefers_owners: false,
             from_queries,
             value_wait: ValueWait::NotStarted,
             huge_value_source: None,
@@ -277,6 +280,11 @@ impl GetFsm {
     /// Sets the number of additional fallbacks that may replace failed owners. The default is 0.
     pub fn allow_fallbacks(&mut self, count: u8) {
         self.tracker.allow_fallbacks(count);
+    }
+
+    /// Counts a fallback only if the owners without one cannot form the quorum. The read then finds every write that did the same.
+    pub const fn prefer_owners(&mut self) {
+        self.prefers_owners = true;
     }
 
     /// Requires the result of a quorum read to contain or supersede each version that the client's session
@@ -767,6 +775,7 @@ impl GetFsm {
             && is_conclusive
             && self.satisfies_session()
             && !self.is_awaiting_owner()
+            && !(self.prefers_owners && self.tracker.awaits_owners(counts))
     }
 
     fn cannot_succeed(&self) -> bool {

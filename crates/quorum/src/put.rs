@@ -277,24 +277,9 @@ impl PutFsm {
         is_reached
             && meets_zones
             && has_owners
-            && !self.awaits_owners()
+            && !(self.requirements.prefers_owners
+                && self.tracker.awaits_owners(|owner| self.is_eligible(owner)))
             && self.tracker.meets_quorum([self.requirements.dw; 2], |participant| self.is_synced(participant))
-    }
-
-    /// Returns `true` if the put [prefers owners](PutRequirements::prefers_owners), and they may still form the quorum.
-    fn awaits_owners(&self) -> bool {
-        let has_stored = |owner: &Participant<Ack>| owner.is_owner && self.is_eligible(owner);
-        let has_fallback = |owner: &Participant<Ack>| {
-            let fallbacks = self.tracker.participants.iter().filter(|other| !other.is_owner);
-            fallbacks
-                .filter_map(|fallback| self.tracker.owner_of(fallback))
-                .any(|other| other.node == owner.node)
-        };
-        let is_awaited =
-            |owner: &Participant<Ack>| owner.is_owner && owner.response.is_none() && !has_fallback(owner);
-        self.requirements.prefers_owners
-            && !self.tracker.is_quorum_reached(has_stored)
-            && self.tracker.is_quorum_reached(|owner| has_stored(owner) || is_awaited(owner))
     }
 
     fn cannot_succeed(&self) -> bool {

@@ -397,6 +397,19 @@ impl<T> QuorumTracker<T> {
         (0..MAX_SETS).all(|set| positions[set].count_ones() >= u32::from(self.required[set]))
     }
 
+    /// Returns `true` if the owners selected by `is_eligible` are no quorum, but may become one with pending owners that have no
+    /// fallback.
+    pub(crate) fn awaits_owners(&self, is_eligible: impl Fn(&Participant<T>) -> bool) -> bool {
+        let counts = |owner: &Participant<T>| owner.is_owner && is_eligible(owner);
+        let has_fallback = |owner: &Participant<T>| {
+            let fallbacks = self.participants.iter().filter(|other| !other.is_owner);
+            fallbacks.filter_map(|fallback| self.owner_of(fallback)).any(|other| other.node == owner.node)
+        };
+        let is_awaited =
+            |owner: &Participant<T>| owner.is_owner && owner.response.is_none() && !has_fallback(owner);
+        !self.is_quorum_reached(counts) && self.is_quorum_reached(|owner| counts(owner) || is_awaited(owner))
+    }
+
     /// Returns `true` if the quorum must span more than one zone.
     pub(crate) const fn needs_zones(&self) -> bool {
         self.zones.required > 1

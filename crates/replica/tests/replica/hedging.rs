@@ -1,7 +1,7 @@
 //! Tests of which owners a get queries, and when it queries the others.
 
-use gramme_api::{ClientPut, PropertiesPatch, Response};
-use gramme_object::ReplyObject;
+use gramme_api::{ClientPut, ClientRequest, CoordinatorScope, PropertiesPatch, Response};
+use gramme_object::{Key, REDIS_TYPE, ReplyObject};
 use gramme_quorum::Quorum;
 use gramme_ring::NodeId;
 use gramme_step::{ClientRequestId, Input, RequestId};
@@ -251,6 +251,52 @@ fn suspect_owner_is_hedged_at_once_and_skipped() {
     let reads = take_reads(&mut harness);
     assert_eq!(finish(&mut harness, &reads), [C]);
     assert_eq!(run_get(&mut harness), [C]);
+}
+
+/// Starts `request` at an owner that has lost a second one, and lets a fallback reply. Returns the read of the third owner.
+fn answer_from_fallback(request: impl FnOnce(Key) -> ClientRequest) -> (Harness, (NodeId, RequestId)) {
+    let mut harness = harness(8);
+    harness.connect();
+    let keys = (0..).map(|number| Key::new(REDIS_TYPE, "0", format!("{number}")).expect("valid parts"));
+    let key = keys.into_iter().find(|key| harness.owners_of(key).contains(&LOCAL_ID)).expect("a key");
+    harness.set_coordinator(&key, CoordinatorScope::Any);
+    let owners = harness.owners_of(&key);
+    let lost = *owners.iter().find(|owner| **owner != LOCAL_ID).expect("another owner");
+    harness.step(Input::PeerDown(lost));
+    harness.sent.clear();
+    harness.step(Input::Client { request_id: ClientRequestId(1), request: request(key) });
+    harness.now += 100 * MIN_HEDGE_DELAY_US;
+    harness.step(Input::Timer);
+    let reads = take_reads(&mut harness);
+    let fallback = reads.iter().find(|(to, _)| !owners.contains(to)).expect("a read from a fallback");
+    reply(&mut harness, *fallback, ReplicaStatus::DoneSynced);
+    let slow = reads.into_iter().find(|(to, _)| *to != lost && owners.contains(to));
+    (harness, slow.expect("a read from the third owner"))
+}
+
+#[test]
+fn fallback_does_not_replace_slow_owner_in_read_of_redis_key() {
+    let get = |key| get_request_with_r(key, Quorum::Majority);
+    let (mut harness, slow) = answer_from_fallback(get);
+    assert!(harness.replies.is_empty(), "only the slow owner may have the last write");
+    finish(&mut harness, &[slow]);
+
+    let (mut harness, (slow, _)) = answer_from_fallback(get);
+    harness.step(Input::PeerSuspect(slow));
+    let reads = take_reads(&mut harness);
+    finish(&mut harness, &reads);
+}
+
+#[test]
+fn fallback_does_not_replace_slow_owner_in_read_of_put() {
+    let (mut harness, slow) = answer_from_fallback(|key| {
+        let mut put = ClientPut { key, ..commands(vec![INCREMENT]) };
+        put.read_options.r = Quorum::Majority;
+        ClientRequest::Put(Box::new(put))
+    });
+    assert!(harness.take_writes().is_empty(), "only the slow owner may have the last write");
+    reply(&mut harness, slow, ReplicaStatus::DoneSynced);
+    assert!(!harness.take_writes().is_empty());
 }
 
 #[test]
