@@ -36,7 +36,7 @@ const MAX_LOG_BYTES: usize = 4096;
 
 /// Runs Redis' Lua scripts, one at a time. It is not `Send`, so each thread needs its own.
 pub struct Interpreter {
-    /// `None` after an abort or a panic, which may interrupt the state at any point. The next use creates a new one.
+    /// `None` after a panic or an exceeded limit, which may interrupt the state at any point. The next use creates a new one.
     state: Option<State>,
 }
 
@@ -67,9 +67,11 @@ impl Interpreter {
 
     fn with_state<T>(&mut self, work: impl FnOnce(&mut State) -> Result<T, Abort>) -> Result<T, Abort> {
         let mut state = self.state.take().map_or_else(State::new, Ok).map_err(abort_of)?;
-        let result = work(&mut state)?;
-        self.state = (state.lua.used_memory() <= MAX_IDLE_BYTES).then_some(state);
-        Ok(result)
+        let result = work(&mut state);
+        // The host stops a script only in a call, and does so routinely to find its keys. A new state takes milliseconds.
+        let is_intact = matches!(result, Ok(_) | Err(Abort::Host(_)));
+        self.state = (is_intact && state.lua.used_memory() <= MAX_IDLE_BYTES).then_some(state);
+        result
     }
 }
 
@@ -251,5 +253,41 @@ fn call_host(
             }
             Ok((false, Value::Nil))
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use gramme_resp::Version;
+
+    use super::*;
+    use crate::Limits;
+
+    struct AbortingHost;
+
+    impl Host for AbortingHost {
+        fn call(&mut self, _: Vec<Bytes>) -> Result<Reply, Abort> {
+            Err(Abort::Host(Reply::Null))
+        }
+
+        fn is_out_of_time(&mut self) -> bool {
+            false
+        }
+
+        fn log(&mut self, _: LogLevel, _: &str) {}
+    }
+
+    #[test]
+    fn state_survives_abort_by_host_but_not_lack_of_memory() {
+        let mut interpreter = Interpreter::new().expect("an interpreter");
+        let mut keeps_state = |source: &str, expected: Abort| {
+            let limits = Limits { memory_bytes: 1 << 20, reply_bytes: 1 << 20, is_quick: false };
+            let (source, version) = (source.as_bytes(), Version::Resp2);
+            let script = Invocation { source, keys: &[], arguments: &[], version, limits, seed: None };
+            assert_eq!(interpreter.run(script, &mut AbortingHost), Err(expected));
+            interpreter.state.is_some()
+        };
+        assert!(keeps_state("redis.call('get', 'k')", Abort::Host(Reply::Null)));
+        assert!(!keeps_state("return ('a'):rep(2e6)", Abort::Memory));
     }
 }

@@ -282,6 +282,35 @@ fn quick_runs_do_not_start_long_searches() {
 }
 
 #[test]
+fn abort_by_host_leaves_nothing_for_next_script() {
+    with_server(|server| {
+        let settings = "redis.setresp(3) cjson.encode_number_precision(2) math.randomseed(7)";
+        let probe = "return {redis.call('hgetall')[1], cjson.encode(1.234), math.random(1e9)}";
+        let seeded = server.run("math.randomseed(7) return math.random(1e9)").expect("a number");
+        for stop in [
+            "redis.call('stop')",
+            "table.sort({2, 1}, function() redis.call('stop') end)",
+            "xpcall(error, function() redis.call('stop') end)",
+            "local function deep(n) if n > 0 then pcall(deep, n - 1) end redis.call('stop') end deep(100)",
+        ] {
+            // A leak of stack slots or call depth would show only after many runs.
+            for _ in 0..500 {
+                assert_eq!(
+                    server.run(&format!("{settings} {stop}")),
+                    Err(Abort::Host(Reply::Null)),
+                    "{stop}"
+                );
+            }
+            let Ok(Reply::Array(found)) = server.run(probe) else {
+                panic!("the next script fails after {stop}")
+            };
+            assert_eq!(found[..2], [Reply::bulk("a"), Reply::bulk("1.234")], "{stop}");
+            assert_ne!(found[2], seeded, "{stop}");
+        }
+    });
+}
+
+#[test]
 fn abort_by_the_host_cannot_be_caught() {
     with_server(|server| {
         for call in [
