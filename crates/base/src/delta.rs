@@ -5,8 +5,8 @@
 //! run   = u32 length, bytes | u32 offset in the base | u32 length of the copy
 //! ```
 //!
-//! A block is looked for in two places only: at its distance from the start, and at its distance from the end. That finds
-//! changes in place, and one change of the length, at the speed of a comparison.
+//! A block is looked for in three places only: at its distance from the start, from the end, and from a block near the start that
+//! has moved. That finds changes in place, one change of the length, and a new header, at the speed of a comparison.
 
 use alloc::vec::Vec;
 use core::ops::Range;
@@ -15,6 +15,8 @@ use bytes::{Buf, BufMut};
 
 /// The size of the blocks that are compared.
 const BLOCK_BYTES: usize = 256;
+/// The number of times that a delta can copy one byte of its base.
+pub const MAX_COPIES: usize = 3;
 /// The share of a string that may differ for a delta to be worth applying.
 pub const USEFUL_PERCENT: usize = 25;
 
@@ -39,9 +41,14 @@ pub fn encode(base: &[u8], new: &[u8], place: Range<usize>, max_percent: usize) 
     let mut runs: Vec<Run> = Vec::new();
     let mut new_bytes = new.len() - place.len();
     let mut covered = 0;
+    let shift = find_shift(base, &new[place.clone()]);
     for start in place.clone().step_by(BLOCK_BYTES) {
         let end = place.end.min(start + BLOCK_BYTES);
-        let offsets = [Some(start - place.start), base.len().checked_sub(place.end - start)];
+        let offsets: [_; MAX_COPIES] = [
+            Some(start - place.start),
+            base.len().checked_sub(place.end - start),
+            shift.and_then(|shift| (start - place.start).checked_add_signed(shift)),
+        ];
         let mut candidates = offsets.into_iter().flatten().map(|offset| offset..offset + (end - start));
         let Some(copied) = candidates.find(|copied| base.get(copied.clone()) == Some(&new[start..end]))
         else {
@@ -66,6 +73,17 @@ pub fn encode(base: &[u8], new: &[u8], place: Range<usize>, max_percent: usize) 
         out.put_u32_le(u32::try_from(run.copied.len()).ok()?);
     }
     Some(out)
+}
+
+/// Returns the distance, of at most a block, from the second or third block of `new` to the same bytes in `base`.
+fn find_shift(base: &[u8], new: &[u8]) -> Option<isize> {
+    [1, 2].into_iter().find_map(|number| {
+        let block = new.chunks_exact(BLOCK_BYTES).nth(number)?;
+        let mut nearby =
+            base.get((number - 1) * BLOCK_BYTES..)?.windows(BLOCK_BYTES).take(2 * BLOCK_BYTES + 1);
+        let position = nearby.position(|other| other[0] == block[0] && other == block)?;
+        position.checked_signed_diff(BLOCK_BYTES)
+    })
 }
 
 /// Returns the string that `delta` describes, or `None` if the delta is malformed, does not fit `base`, or describes more
@@ -110,6 +128,17 @@ mod tests {
             let delta = encode(&base, &new, 6..new.len() - 3, USEFUL_PERCENT).expect("a small change");
             assert!(delta.len() < 4 * BLOCK_BYTES, "{}", delta.len());
             assert!(apply(&base, &delta, new.len()) == Some(new));
+        }
+    }
+
+    #[test]
+    fn string_is_found_between_new_header_and_new_trailer() {
+        let base = text(100_000);
+        let wrapped = [&[1; 45][..], &base, &[2; 70]].concat();
+        for (base, new) in [(&base, &wrapped), (&wrapped, &base)] {
+            let delta = encode(base, new, 0..new.len(), USEFUL_PERCENT).expect("a small change");
+            assert!(delta.len() < 4 * BLOCK_BYTES, "{}", delta.len());
+            assert!(apply(base, &delta, new.len()).as_ref() == Some(new));
         }
     }
 

@@ -64,6 +64,5 @@ pub(crate) fn shorten<'a>(
 /// Returns the value that a replayed edit describes, or `None` if the log has lost its base.
 pub(crate) fn resolve(buffer: &Buffer, name: &RowKey, base: Digest, delta: &[u8]) -> Option<Bytes> {
     let (_, old) = buffer.active_base(name).filter(|(digest, _)| *digest == base)?;
-    // No byte of the base is copied more than twice.
-    delta::apply(&old, delta, 2 * old.len() + delta.len()).map(Bytes::from)
+    delta::apply(&old, delta, delta::MAX_COPIES * old.len() + delta.len()).map(Bytes::from)
 }

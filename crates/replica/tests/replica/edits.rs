@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use gramme_base::ClusterVersion;
-use gramme_object::Command;
+use gramme_object::{BitField, BitOperation, Command, Content, Expiry, Overflow};
 use gramme_quorum::Quorum;
 use gramme_step::{Config, Input, RequestId, StoredState};
 use gramme_wire::PeerMessage;
@@ -23,7 +23,11 @@ fn node(version: ClusterVersion) -> Harness {
 
 /// Appends to the key, and returns the write that goes to node B, with its ID.
 fn append(harness: &mut Harness, bytes: usize) -> (RequestId, Write) {
-    let mut put = commands(vec![Command::Append(Bytes::from(vec![7; bytes]))]);
+    run(harness, Command::Append(Bytes::from(vec![7; bytes])))
+}
+
+fn run(harness: &mut Harness, command: Command) -> (RequestId, Write) {
+    let mut put = commands(vec![command]);
     put.read_options.r = Quorum::One;
     put.options.w = Quorum::One;
     // A large write delays the key's next one.
@@ -54,6 +58,27 @@ fn small_change_is_sent_as_edit_after_upgrade() {
         for bytes in [STRING_BYTES, 1, 300] {
             let (_, write) = append(&mut coordinator, bytes);
             assert_eq!(write.object.len() < 1_000, is_edit && bytes < STRING_BYTES);
+            assert_eq!(deliver(&mut replica, &write), ReplicaStatus::DoneSynced);
+            assert!(replica.objects[&crdt_key()] == coordinator.objects[&crdt_key()]);
+        }
+    }
+}
+
+#[test]
+fn first_change_after_set_is_sent_as_edit() {
+    let text: Vec<u8> = (0..STRING_BYTES).map(|at| (at * at / 7) as u8).collect();
+    let set_bit = BitOperation::Set { field: BitField::bit(3), value: 1, overflow: Overflow::Wrap };
+    for expiry in [Expiry::Never, Expiry::After(60_000)] {
+        for command in [
+            Command::Expire { expiry: Expiry::After(90_000), if_expires: None, if_later: None },
+            Command::BitFields(vec![set_bit]),
+            Command::SetRange { offset: 300, bytes: "word".into() },
+            Command::Append("word".into()),
+        ] {
+            let (mut coordinator, mut replica) = (node(ClusterVersion::SECOND), node(ClusterVersion::SECOND));
+            deliver(&mut replica, &run(&mut coordinator, Command::set(Content::from_body(&text), expiry)).1);
+            let (_, write) = run(&mut coordinator, command.clone());
+            assert!(write.object.len() < 1_500, "{command:?}: {} bytes", write.object.len());
             assert_eq!(deliver(&mut replica, &write), ReplicaStatus::DoneSynced);
             assert!(replica.objects[&crdt_key()] == coordinator.objects[&crdt_key()]);
         }
