@@ -8,7 +8,7 @@ use xtask::run::markdown;
 use super::definition::Scope;
 use super::fixture::Size;
 use super::measurement::{Measurement, Outcome};
-use super::schedule::Case;
+use super::schedule::{Cache, Case};
 use crate::bench::servers::Cluster;
 
 /// The limit for the CPU time of a load on a part of a large value, relative to that on a small value.
@@ -69,12 +69,17 @@ impl Report {
             self.print_cases(&format!("Highest ratios to {}", self.servers[server]), &worst);
         }
         let large: Vec<Rating<'_>> = growths.iter().map(|growth| growth.large).collect();
-        print_excesses("their cost at the small size", MAX_GROWTH, &large);
-        if let Some(valkey) = self.valkey {
-            print_excesses("Valkey's cost", MAX_VALKEY_RATIO, &self.ratings(valkey));
-        }
-        for server in references {
-            self.print_mean(server);
+        // Most uncached loads exceed a limit for the same reason, and would hide the others.
+        for cache in [Cache::Cold, Cache::Warm] {
+            let large = with_cache(&large, cache);
+            print_excesses(cache, "their cost at the small size", MAX_GROWTH, &large);
+            if let Some(valkey) = self.valkey {
+                let ratings = with_cache(&self.ratings(valkey), cache);
+                print_excesses(cache, "Valkey's cost", MAX_VALKEY_RATIO, &ratings);
+            }
+            for server in references.clone() {
+                self.print_mean(server, cache);
+            }
         }
         self.print_failures();
     }
@@ -148,14 +153,16 @@ impl Report {
         println!("## {title}\n\n{}\n", table.trim_fmt());
     }
 
-    fn print_mean(&self, server: usize) {
-        let ratings = self.ratings(server);
+    fn print_mean(&self, server: usize, cache: Cache) {
+        let ratings = with_cache(&self.ratings(server), cache);
+        if ratings.is_empty() {
+            return;
+        }
         let logarithms: f64 = ratings.iter().map(|rating| rating.ratio.ln()).sum();
-        let mean = (!ratings.is_empty()).then(|| (logarithms / ratings.len() as f64).exp());
+        let mean = (logarithms / ratings.len() as f64).exp();
         println!(
-            "Gramme / {}: geometric mean {} of {} cases",
+            "Gramme / {}: geometric mean {mean:.2} of {} {cache} cases\n",
             self.servers[server],
-            cell(mean, 2),
             ratings.len()
         );
     }
@@ -177,6 +184,10 @@ impl Report {
 
 fn cpu_us(measurement: &Measurement, server: usize) -> Option<f64> {
     measurement.median(server, |slice| slice.cpu_us)
+}
+
+fn with_cache<'a>(ratings: &[Rating<'a>], cache: Cache) -> Vec<Rating<'a>> {
+    ratings.iter().copied().filter(|rating| rating.measurement.case.cache == cache).collect()
 }
 
 fn cell(value: Option<f64>, decimals: usize) -> String {
@@ -211,8 +222,11 @@ fn print_growths(growths: &[Growth<'_>]) {
 }
 
 /// Prints the worst case of each load whose ratio exceeds `limit`. `ratings` must be in descending order.
-fn print_excesses(baseline: &str, limit: f64, ratings: &[Rating<'_>]) {
-    println!("## Loads above {limit} times {baseline}\n");
+fn print_excesses(cache: Cache, baseline: &str, limit: f64, ratings: &[Rating<'_>]) {
+    if ratings.is_empty() {
+        return;
+    }
+    println!("## Loads on {cache} keys above {limit} times {baseline}\n");
     let mut printed = BTreeSet::new();
     for Rating { measurement, ratio } in ratings {
         if *ratio > limit && printed.insert(measurement.case.load.name()) {

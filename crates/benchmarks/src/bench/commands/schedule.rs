@@ -41,6 +41,15 @@ pub(super) enum Cache {
     Cold,
 }
 
+impl fmt::Display for Cache {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Warm => "cached",
+            Self::Cold => "uncached",
+        })
+    }
+}
+
 /// A load with its keys and clients.
 #[derive(Clone, Copy)]
 pub(super) struct Case {
@@ -56,15 +65,11 @@ pub(super) struct Case {
 impl Case {
     /// Describes the cache state, the number of clients and their placement.
     pub(super) fn conditions(&self) -> String {
-        let cache = match self.cache {
-            Cache::Warm => "cached",
-            Cache::Cold => "uncached",
-        };
         let nodes = match self.placement {
             Placement::Node(_) => "one node",
             Placement::Spread => "all nodes",
         };
-        format!("{cache}, {} at {nodes}", self.traffic.clients)
+        format!("{}, {} at {nodes}", self.cache, self.traffic.clients)
     }
 }
 
