@@ -1,6 +1,6 @@
 //! Redis commands that treat a string as an array of bits.
 
-use std::ops::Range;
+use std::ops::{BitAnd, BitOr, BitXor, Range};
 
 use bytes::Bytes;
 use gramme_object::{BitField, BitOperation, Command, Content, Overflow, Value, parse_integer};
@@ -141,14 +141,17 @@ impl BitRange {
     }
 }
 
-/// Returns the index of each byte that overlaps `bits`, and a mask of its bits in that range that equal `wanted`.
-fn matching_bits(bytes: &[u8], bits: Range<usize>, wanted: bool) -> impl Iterator<Item = (usize, u8)> {
+/// Returns the position of each 64-bit word that overlaps `bits`, and a mask of its bits in that range that equal `wanted`.
+fn matching_bits(bytes: &[u8], bits: Range<usize>, wanted: bool) -> impl Iterator<Item = (usize, u64)> {
     let Range { start, end } = bits;
-    (start / 8..end.div_ceil(8)).map(move |index| {
-        let skipped = start.saturating_sub(index * 8);
-        let kept = (end - index * 8).min(8);
-        let mask = (0xff_u8 >> skipped) & (0xff_u8 << (8 - kept));
-        (index, mask & if wanted { bytes[index] } else { !bytes[index] })
+    (start / 64..end.div_ceil(64)).map(move |index| {
+        let rest = &bytes[index * 8..];
+        let padded = || std::array::from_fn(|at| rest.get(at).copied().unwrap_or(0));
+        let word = u64::from_be_bytes(rest.first_chunk().copied().unwrap_or_else(padded));
+        let skipped = start.saturating_sub(index * 64);
+        let kept = (end - index * 64).min(64);
+        let mask = (u64::MAX >> skipped) & (u64::MAX << (64 - kept));
+        (index * 64, mask & if wanted { word } else { !word })
     })
 }
 
@@ -179,10 +182,19 @@ pub(crate) fn bitpos(args: &mut Args<'_>) -> Outcome<Plan> {
         // Without an end, the range includes the zeros that follow the string.
         let padding = (!wanted && range.last.is_none() && !bits.is_empty()).then_some(bits.end);
         let first = matching_bits(&bytes, bits, wanted).find(|(_, mask)| *mask != 0);
-        let position = first.map(|(index, mask)| index * 8 + mask.leading_zeros() as usize).or(padding);
+        let position = first.map(|(at, mask)| at + mask.leading_zeros() as usize).or(padding);
         Ok(position.map_or(Reply::Integer(-1), Reply::from))
     });
     Ok(Plan::read(key, query))
+}
+
+/// A function that adds a source to the result of `BITOP`. It takes whole strings, so that its loop is vectorized.
+type Combine = fn(&mut [u8], &[u8]);
+
+fn combine_bytes(result: &mut [u8], source: &[u8], operator: impl Fn(u8, u8) -> u8) {
+    for (byte, other) in result.iter_mut().zip(source) {
+        *byte = operator(*byte, *other);
+    }
 }
 
 pub(crate) fn bitop(args: &mut Args<'_>) -> Outcome<Derived> {
@@ -190,11 +202,11 @@ pub(crate) fn bitop(args: &mut Args<'_>) -> Outcome<Derived> {
     let destination = args.key()?;
     let sources = args.keys(args.arguments.len())?;
     // The value of each byte before the first source, and the function that adds a source.
-    let (initial, combine): (u8, fn(u8, u8) -> u8) = match &*word.lower {
-        "and" => (0xff, |one, other| one & other),
-        "or" => (0, |one, other| one | other),
-        "xor" => (0, |one, other| one ^ other),
-        "not" if sources.len() == 1 => (0xff, |one, other| one ^ other),
+    let (initial, combine): (u8, Combine) = match &*word.lower {
+        "and" => (0xff, |result, source| combine_bytes(result, source, u8::bitand)),
+        "or" => (0, |result, source| combine_bytes(result, source, u8::bitor)),
+        "xor" => (0, |result, source| combine_bytes(result, source, u8::bitxor)),
+        "not" if sources.len() == 1 => (0xff, |result, source| combine_bytes(result, source, u8::bitxor)),
         "not" => return Err(error("BITOP NOT must be called with a single source key.")),
         _ => return Err(syntax()),
     };
@@ -203,9 +215,7 @@ pub(crate) fn bitop(args: &mut Args<'_>) -> Outcome<Derived> {
         let strings = strings.collect::<Outcome<Vec<Bytes>>>()?;
         let mut result = vec![initial; strings.iter().map(Bytes::len).max().unwrap_or(0)];
         for source in &strings {
-            for (byte, other) in result.iter_mut().zip(source.iter()) {
-                *byte = combine(*byte, *other);
-            }
+            combine(&mut result, source);
         }
         // Shorter sources are padded with zeros, which affect only `AND`.
         if word.lower == "and" {
@@ -213,4 +223,23 @@ pub(crate) fn bitop(args: &mut Args<'_>) -> Outcome<Derived> {
         }
         Ok(Effect::store(result.len(), Value::String(Content::from_body(&result))))
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn words_have_same_matches_as_single_bits() {
+        let bytes: Vec<u8> = (0..19_u8).map(|at| at.wrapping_mul(157)).collect();
+        let is_set = |bit: usize| bytes[bit / 8] & (0x80 >> (bit % 8)) != 0;
+        for end in 0..=bytes.len() * 8 {
+            for (start, wanted) in (0..=end).flat_map(|start| [(start, false), (start, true)]) {
+                let found = matching_bits(&bytes, start..end, wanted).flat_map(|(at, mask)| {
+                    (0..64).filter(move |bit| mask & (1 << (63 - bit)) != 0).map(move |bit| at + bit)
+                });
+                assert!(found.eq((start..end).filter(|bit| is_set(*bit) == wanted)), "{start}..{end}");
+            }
+        }
+    }
 }
