@@ -253,7 +253,7 @@ impl Entry<PendingGet> {
         let found = local.get_result(&self.hashed_key.key, object, self.allow_mult, owners, age_us)?;
         // Another replica, or a follow-up request to the coordinator, may have returned later versions.
         let unchanged = self.unchanged.as_ref().filter(|unchanged| self.fsm.replies_have(&unchanged.dots));
-        let validity = self.order.validity(unchanged.map(|unchanged| unchanged.since));
+        let validity = self.order.validity(&found.object, unchanged.map(|unchanged| unchanged.since));
         Ok(GetResult { validity, ..found })
     }
 
@@ -348,11 +348,13 @@ impl Coordinator {
             self.start_strict_get(local, request_id, request);
             return None;
         }
-        let ClientGet { key, options, projection, ticket, needs_context } = request;
+        let ClientGet { key, options, projection, ticket, has_read_lock, needs_context } = request;
         match self.check_get(local, key, &options, ticket.is_some()) {
             Ok(get) => {
                 local.cx.stats.gets_coordinated += 1;
-                Some(CheckedGet { projection, needs_context, ..get })
+                let read_lock = ticket.filter(|_| has_read_lock);
+                let order = read_lock.map_or(get.order, |ticket| ReadOrder::locked(local, ticket));
+                Some(CheckedGet { projection, order, needs_context, ..get })
             }
             Err(error) => {
                 local.cx.reply(request_id, Response::Get(Err(error)));

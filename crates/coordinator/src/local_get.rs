@@ -345,9 +345,9 @@ impl Coordinator {
                 } else {
                     Bytes::new()
                 },
-                object,
                 owners: if matches!(proof, Proof::Alone) { 1 } else { 2 },
-                validity: get.order.validity(Some(unchanged_since)),
+                validity: get.order.validity(&object, Some(unchanged_since)),
+                object,
             },
         );
         local.cx.stats.gets_served_locally += 1;

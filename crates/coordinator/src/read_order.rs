@@ -10,7 +10,7 @@
 
 use gramme_api::{CommandOrdering, HashedKey, PutResult, Response, Validity};
 use gramme_base::{ClusterVersion, planted};
-use gramme_object::{Key, Mutation, WriteOp};
+use gramme_object::{Key, Mutation, VisibleObject, WriteOp};
 use gramme_quorum::{GetError, GetOptions, PutError, PutOptions};
 use gramme_ring::NodeId;
 use gramme_shard::ShardContext;
@@ -36,9 +36,18 @@ pub(crate) enum ReadOrder {
     Through { coordinator: NodeId, started_at: Instant },
     /// The get follows a barrier that was sent at the given time.
     AfterBarrier(Instant),
+    /// The get's client has had a read lock on the key since the given time.
+    Locked(Instant),
 }
 
 impl ReadOrder {
+    /// Returns the order of a get under the read lock that `ticket` describes.
+    pub(crate) fn locked(local: &ShardContext<'_>, ticket: LockTicket) -> Self {
+        let now = local.cx.now;
+        let age_us = local.cluster.clock.write_time_us(now).saturating_sub(ticket.locked_at.micros());
+        Self::Locked(Instant(now.monotonic.0.saturating_sub(age_us)))
+    }
+
     pub(crate) const fn coordinator(self) -> Option<NodeId> {
         if let Self::Through { coordinator, .. } = self { Some(coordinator) } else { None }
     }
@@ -49,16 +58,20 @@ impl ReadOrder {
     pub(crate) fn age_us(self, now: Instant) -> u64 {
         match self {
             Self::Unordered => 0,
-            Self::Through { started_at, .. } | Self::AfterBarrier(started_at) => now.since(started_at),
+            Self::Through { started_at, .. } | Self::AfterBarrier(started_at) | Self::Locked(started_at) => {
+                now.since(started_at)
+            }
         }
     }
 
-    /// Returns the validity of a result that is known to have been the key's value since `unchanged_since`, if at all.
-    pub(crate) const fn validity(self, unchanged_since: Option<Instant>) -> Validity {
+    /// Returns the validity of the result `found`, whose key is known to have had no write since `unchanged_since`, if at all.
+    pub(crate) fn validity(self, found: &VisibleObject, unchanged_since: Option<Instant>) -> Validity {
         match (self, unchanged_since) {
-            (Self::Unordered, _) => Validity::Unordered,
+            (Self::Unordered | Self::Locked(_), _) => Validity::Unordered,
             (Self::Through { started_at, .. }, Some(since)) => {
-                Validity::Interval { since_us: since.0, until_us: started_at.0 }
+                let expired_at = |age_ms: u64| started_at.0.saturating_sub(age_ms.saturating_mul(1_000));
+                let since_us = since.0.max(found.expired_for_ms().map_or(0, expired_at));
+                Validity::Interval { since_us, until_us: started_at.0 }
             }
             (Self::Through { .. } | Self::AfterBarrier(_), _) => Validity::Instant,
         }
@@ -86,7 +99,7 @@ impl Coordinator {
         let ranking = is_ordered.then(|| Ranking::of_key(local, local.cx.local_id().0, partition, key));
         let through = |coordinator| ReadOrder::Through { coordinator, started_at: local.cx.now.monotonic };
         get.order = match ranking.filter(|ranking| ranking.is_routed).map(|ranking| ranking.choose(&[])) {
-            None => ReadOrder::Unordered,
+            None => get.order,
             Some(Choice::Local) => through(local.cx.local_id()),
             Some(_) if get.prefers_any_replica => ReadOrder::Unordered,
             Some(Choice::Remote { owner, next_hop })
@@ -129,7 +142,9 @@ impl Coordinator {
         let key = get.hashed_key.key.clone();
         // The get needs the rest of its time.
         let timeout_ms = (get.deadline.since(cx.now.monotonic) * 3 / 4_000) as u32;
-        get.order = ReadOrder::AfterBarrier(cx.now.monotonic);
+        if !matches!(get.order, ReadOrder::Locked(_)) {
+            get.order = ReadOrder::AfterBarrier(cx.now.monotonic);
+        }
         self.start_barrier(local, KeyReader::Barrier(request_id, Box::new(get)), key, order, timeout_ms);
     }
 

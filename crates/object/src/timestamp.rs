@@ -47,11 +47,18 @@ impl Timestamp {
     /// use gramme_object::Timestamp;
     /// assert_eq!(Timestamp::from_micros(7_000), Timestamp::from_millis(7));
     /// assert_eq!(Timestamp::from_micros(7_999).millis(), 7);
+    /// assert_eq!(Timestamp::from_micros(7_999).micros(), 7_999);
     /// assert!(Timestamp::from_micros(7_000).next() < Timestamp::from_micros(7_001));
     /// ```
     #[must_use]
     pub const fn from_micros(micros: u64) -> Self {
         Self(Self::from_millis(micros / 1_000).0 | ((micros % 1_000) << 6))
+    }
+
+    /// Returns the time in Unix microseconds, as [`Self::from_micros`] has received it.
+    #[must_use]
+    pub const fn micros(self) -> u64 {
+        self.millis() * 1_000 + ((self.0 - Self::from_millis(self.millis()).0) >> 6)
     }
 
     /// Returns the physical time in Unix milliseconds.

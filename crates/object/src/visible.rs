@@ -58,6 +58,8 @@ use crate::{
 pub struct VisibleObject {
     object: Object,
     form: Form,
+    /// See [`Self::expired_for_ms`].
+    expired_for_ms: Option<u64>,
 }
 
 /// The meaning of the contents in a [`VisibleObject`].
@@ -137,13 +139,16 @@ impl Object {
             ConflictResolution::Siblings | ConflictResolution::CrdtMerge => self,
             ConflictResolution::LastWriteWins => self.resolve_lww(time.now),
         };
+        let mut expired_for_ms = None;
         if visible.next_expiry().is_some() && !planted!(ReturnExpired) {
+            let expiries = visible.versions().values().filter_map(|sibling| sibling.expires_at_ms);
+            expired_for_ms = expiries.filter_map(|at_ms| time.earliest.checked_sub(at_ms)).min();
             visible.purge(time.earliest);
             if visible.purge(time.latest) > 0 {
                 return None;
             }
         }
-        Some(VisibleObject::new(visible))
+        Some(VisibleObject::new(visible).with_expired_for_ms(expired_for_ms))
     }
 
     /// Returns the [excerpt](Self::excerpt) for `projection` if there is one, and otherwise the whole object.
@@ -188,7 +193,11 @@ impl Object {
 
 impl VisibleObject {
     pub(crate) const fn new(object: Object) -> Self {
-        Self { object, form: Form::Whole }
+        Self { object, form: Form::Whole, expired_for_ms: None }
+    }
+
+    pub(crate) fn with_expired_for_ms(self, expired_for_ms: Option<u64>) -> Self {
+        Self { expired_for_ms, ..self }
     }
 
     /// Creates the view of the collection `state`, which is merged from `stored` and has the metadata of `version`.
@@ -196,7 +205,7 @@ impl VisibleObject {
         let object =
             stored.clone().collapse(|_| Sibling { content: Some(Content::from_body(b"")), ..version });
         let merged = MergedCollection { stored, state, view: OnceLock::new(), encoded: OnceLock::new() };
-        Self { object, form: Form::Merged(Arc::new(merged)) }
+        Self { object, form: Form::Merged(Arc::new(merged)), expired_for_ms: None }
     }
 
     fn encoded(&self) -> &Object {
@@ -270,6 +279,12 @@ impl VisibleObject {
     #[must_use]
     pub fn next_expiry(&self) -> Option<u64> {
         self.object.next_expiry()
+    }
+
+    /// Returns the time for which the last value that the view hides had been expired, in milliseconds. Messages do not have it.
+    #[must_use]
+    pub const fn expired_for_ms(&self) -> Option<u64> {
+        self.expired_for_ms
     }
 
     /// Returns the highest timestamp among the siblings.
@@ -415,6 +430,7 @@ impl ExcerptObject {
         Some(VisibleObject {
             object: self.0.collapse(|stored| version.unwrap_or(stored)),
             form: Form::Excerpt,
+            expired_for_ms: visible.expired_for_ms,
         })
     }
 }

@@ -36,7 +36,7 @@ use gramme_resp::Reply;
 use gramme_runtime::driver::{Batch, ClientId, Handle};
 use gramme_runtime::metrics::Rejection;
 use gramme_runtime::requests::{self, RequestError};
-use gramme_wire::peer::PutOrder;
+use gramme_wire::peer::{LockMode, PutOrder};
 use parking_lot::Mutex;
 
 use crate::diagnostics::SlowestRequest;
@@ -763,11 +763,13 @@ impl<'a> Executor<'a> {
     }
 
     fn get_request(&self, key: &Key, projection: Option<&Projection>, timeout_ms: u32) -> ClientGet {
+        let access = self.access(key);
         ClientGet {
             key: key.clone(),
             options: GetOptions { timeout_ms, ..self.read_options(key) },
             projection: projection.cloned(),
-            ticket: self.access(key).map(|access| access.ticket),
+            ticket: access.map(|access| access.ticket),
+            has_read_lock: access.is_some_and(|access| access.mode == LockMode::Read),
             needs_context: false,
         }
     }

@@ -47,7 +47,7 @@ pub(crate) enum Copies {
     None,
     /// The writes stay private until all have run.
     Written,
-    /// The keys that are only read have copies too, in which they do not expire.
+    /// The keys that are only read have copies too.
     All,
 }
 
@@ -101,6 +101,7 @@ struct Program {
 pub(crate) struct KeyAccess {
     position: usize,
     pub(crate) ticket: LockTicket,
+    pub(crate) mode: LockMode,
     copy: CopyState,
 }
 
@@ -141,15 +142,15 @@ impl Locks {
     pub(crate) fn access(&self, key: &Key) -> Option<KeyAccess> {
         let position = self.position(key)?;
         let ticket = self.held.as_ref()?.ticket(position)?;
-        let is_copied = |program: &&Program| {
-            program.copied == Copies::All && !key.is_strict() || self.keys[position].1 == LockMode::Write
-        };
+        let mode = self.keys[position].1;
+        let is_copied =
+            |program: &&Program| program.copied == Copies::All && !key.is_strict() || mode == LockMode::Write;
         let copy = match self.program.as_ref().filter(is_copied) {
             None => CopyState::Unused,
             Some(program) if program.copies.lock()[position].is_none() => CopyState::New,
             Some(_) => CopyState::Open,
         };
-        Some(KeyAccess { position, ticket, copy })
+        Some(KeyAccess { position, ticket, mode, copy })
     }
 
     /// Records that a put has succeeded.

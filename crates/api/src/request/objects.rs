@@ -23,6 +23,8 @@ pub struct ClientGet {
     pub projection: Option<Projection>,
     /// The client's lock on the key.
     pub ticket: Option<peer::LockTicket>,
+    /// Whether the client only reads the locked key. The value then does not expire after the lock was granted.
+    pub has_read_lock: bool,
     /// Whether the client uses [`GetResult::context`]. If not, it may be empty.
     pub needs_context: bool,
 }
@@ -74,7 +76,7 @@ impl ClientGet {
     /// Creates a request to read `key`.
     #[must_use]
     pub const fn new(key: Key, options: GetOptions) -> Self {
-        Self { key, options, projection: None, ticket: None, needs_context: true }
+        Self { key, options, projection: None, ticket: None, has_read_lock: false, needs_context: true }
     }
 }
 

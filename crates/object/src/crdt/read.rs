@@ -102,6 +102,7 @@ impl Object {
     /// `earliest` and `latest`.
     pub(crate) fn crdt_value_at(self, earliest: u64, latest: u64) -> Option<VisibleObject> {
         let Some(mut state) = self.merged_crdt() else { return Some(VisibleObject::new(self)) };
+        let expired_for_ms = earliest.checked_sub(state.deadline());
         state.expire(if planted!(ReturnExpired) { 0 } else { earliest });
         let kind = state.kind();
         if kind.is_some() && earliest < latest && state.has_expired(latest) {
@@ -119,9 +120,16 @@ impl Object {
             (None, _) => None,
             (Some(Kind::String), _) => state.string(),
             (_, [(_, only)]) if state.has_entries_of_one_version() => only.content.clone(),
-            _ => return Some(VisibleObject::from_merged(self, state, version)),
+            _ => {
+                return Some(
+                    VisibleObject::from_merged(self, state, version).with_expired_for_ms(expired_for_ms),
+                );
+            }
         };
-        Some(VisibleObject::new(self.collapse(|_| Sibling { content, ..version })))
+        Some(
+            VisibleObject::new(self.collapse(|_| Sibling { content, ..version }))
+                .with_expired_for_ms(expired_for_ms),
+        )
     }
 
     /// Returns the time at which all of a CRDT key's data has expired, in Unix milliseconds, or 0 if it is

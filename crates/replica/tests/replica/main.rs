@@ -38,6 +38,7 @@ mod retirement;
 mod routing;
 mod scripts;
 mod scrub;
+mod snapshots;
 mod splitting;
 mod stale_timelines;
 mod start_limits;
