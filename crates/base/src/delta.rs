@@ -78,7 +78,7 @@ pub fn encode(base: &[u8], new: &[u8], place: Range<usize>, max_percent: usize) 
 /// Returns the distance, of at most a block, from the second or third block of `new` to the same bytes in `base`.
 fn find_shift(base: &[u8], new: &[u8]) -> Option<isize> {
     [1, 2].into_iter().find_map(|number| {
-        let block = new.chunks_exact(BLOCK_BYTES).nth(number)?;
+        let block = new.as_chunks::<BLOCK_BYTES>().0.get(number)?;
         let mut nearby =
             base.get((number - 1) * BLOCK_BYTES..)?.windows(BLOCK_BYTES).take(2 * BLOCK_BYTES + 1);
         let position = nearby.position(|other| other[0] == block[0] && other == block)?;
