@@ -9,8 +9,8 @@ use gramme_ring::change::LayoutId;
 use gramme_ring::{KeyHash, NodeId, PartitionId};
 use gramme_step::{
     CompareScan, Cost, DurabilityLevel, Input, LoadFailed, ObjectSnapshot, RangeReadScan, ReadWaiter,
-    Rejection, ReplyTo, RequestId, ScanPage, ScanRange, ScanWaiter, SpaceUse, WriteOptions, WriteWaiter,
-    shard_for,
+    ReceivedWrite, Rejection, ReplyTo, RequestId, ScanPage, ScanRange, ScanWaiter, SpaceUse, WriteOptions,
+    WriteWaiter, shard_for,
 };
 use gramme_vclock::Actor;
 use gramme_wire::PeerMessage;
@@ -117,33 +117,29 @@ impl ShardContext<'_> {
     }
 
     /// Handles a coordinator's write. A fallback stores it as a hint.
-    pub fn on_write(&mut self, from: NodeId, id: RequestId, mut write: Write) {
+    pub fn on_write(&mut self, from: NodeId, id: RequestId, write: Write) {
         let hashed_key = self.cluster.map.hash_key(write.key.clone());
         let reply_to = ReplyTo { node: from, id };
         let partition = hashed_key.partition;
         let writer =
             WriteWaiter::Peer { reply_to, partition, position: write.position, dot: Some(write.dot) };
-        if let Some(dot) = write.edited.filter(|_| self.admit(&write.header, &hashed_key).is_ok()) {
-            // A write is validated before its key is loaded, so one to an uncached key needs the whole object.
-            let cached = self.store.owns(partition).then(|| self.store.load_if_cached(&hashed_key)).flatten();
-            let Some(object) = cached.and_then(|cached| cached.object.apply_edit(dot, &write.object)) else {
-                return self.respond_write(
-                    writer,
-                    ReplicaStatus::MissingLayers,
-                    Rejection::MissingLayers(vec![dot]),
-                );
-            };
-            write.object = object;
-        }
-        match self.admit_write(&hashed_key, &write) {
-            Ok((hashed_key, incoming, level)) => {
-                self.cx.stats.replica_writes +=
-                    u64::from(hashed_key.namespace == Namespace::Data && from != self.cx.local_id());
-                let write_options = WriteOptions { writer, level, priority: Priority::Foreground };
-                self.store.merge(self.cx, &hashed_key, incoming, write_options);
-            }
-            Err(status) => self.respond_write(writer, status, Rejection::None),
-        }
+        let hashed_key = match self.admit_write(&hashed_key, &write) {
+            Ok(hashed_key) => hashed_key,
+            Err(status) => return self.respond_write(writer, status, Rejection::None),
+        };
+        self.cx.stats.replica_writes +=
+            u64::from(hashed_key.namespace == Namespace::Data && from != self.cx.local_id());
+        let level = match write.durability {
+            Durability::Synced => DurabilityLevel::Synced,
+            Durability::Buffered => DurabilityLevel::Written,
+        };
+        let received = ReceivedWrite {
+            object: write.object,
+            dot: write.dot,
+            received_at_ms: self.cluster.clock.now_ms(self.cx.now),
+        };
+        let write_options = WriteOptions { writer, level, priority: Priority::Foreground };
+        self.store.write(self.cx, &hashed_key, received, write.edited, write_options);
     }
 
     /// Handles a hint delivered by another node.
@@ -259,13 +255,8 @@ impl ShardContext<'_> {
         Ok(())
     }
 
-    /// Validates a coordinator's write. Returns its storage key, its decoded object, and the durability
-    /// required to acknowledge it.
-    fn admit_write(
-        &mut self,
-        hashed_key: &HashedKey,
-        write: &Write,
-    ) -> Result<(HashedKey, IncomingObject, DurabilityLevel), ReplicaStatus> {
+    /// Checks that this node can accept a coordinator's write, and returns its storage key.
+    fn admit_write(&mut self, hashed_key: &HashedKey, write: &Write) -> Result<HashedKey, ReplicaStatus> {
         self.admit(&write.header, hashed_key)?;
         if hashed_key.key.is_strict() {
             return Err(ReplicaStatus::Rejected);
@@ -275,18 +266,8 @@ impl ShardContext<'_> {
             false => self.cluster.map.hint_key(hashed_key, write.position).ok_or(ReplicaStatus::NotOwner)?,
         };
         self.admit_hint(&hashed_key, write.object.len() as u64)?;
-        let incoming = decode_incoming(&hashed_key.key, write.object.clone())?;
-        let timestamp = incoming.timestamp_of(write.dot).ok_or(ReplicaStatus::Rejected)?;
         self.admit_bytes(Priority::Foreground)?;
-        let millis = self.cluster.clock.now_ms(self.cx.now);
-        if timestamp.exceeds_max_skew(millis) {
-            return Err(ReplicaStatus::Rejected);
-        }
-        let level = match write.durability {
-            Durability::Synced => DurabilityLevel::Synced,
-            Durability::Buffered => DurabilityLevel::Written,
-        };
-        Ok((hashed_key, incoming, level))
+        Ok(hashed_key)
     }
 
     /// Checks that this node can store `bytes` more as a hint. Always succeeds if `hashed_key` is not a hint

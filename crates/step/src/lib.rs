@@ -29,8 +29,8 @@ pub use io::{
 pub use meta::{MetaRecords, RecordKind, check_golden, record_version};
 pub use ops::{
     CachedObject, CommitWaiter, CompareScan, Completion, DurabilityLevel, KeyOp, KeyScan, NewDots,
-    ObjectSnapshot, PAGE_ROWS, RangeReadScan, ReadWaiter, Rejection, ReplyTo, RowSummary, SCAN_BATCH_ROWS,
-    ScanWaiter, StagedUpdate, WriteOptions, WriteWaiter, done_status,
+    ObjectSnapshot, PAGE_ROWS, RangeReadScan, ReadWaiter, ReceivedWrite, Rejection, ReplyTo, RowSummary,
+    SCAN_BATCH_ROWS, ScanWaiter, StagedUpdate, WriteOptions, WriteWaiter, done_status,
 };
 pub use space_use::SpaceUse;
 pub use step_context::{

@@ -327,6 +327,16 @@ pub struct StagedUpdate<'a> {
     pub priority: Priority,
 }
 
+/// A coordinator's write that a replica has not validated yet.
+#[derive(Debug)]
+pub struct ReceivedWrite {
+    pub object: MessageObject,
+    /// The version that the write adds.
+    pub dot: Dot,
+    /// The replica's Unix time at the arrival, in milliseconds.
+    pub received_at_ms: u64,
+}
+
 /// An operation on a key's object, which runs once the object is loaded.
 #[derive(Debug)]
 pub enum KeyOp {
@@ -337,6 +347,8 @@ pub enum KeyOp {
     ReadHint(u64),
     /// Merge an incoming object, and notify the writer once the result has the requested durability.
     Merge { incoming: Box<IncomingObject>, write_options: WriteOptions },
+    /// Merge a write whose object is an edit of the version `base`.
+    Edit { write: Box<ReceivedWrite>, base: Dot, write_options: WriteOptions },
     /// Loads the key's object and reports that it is ready, so that the request that this node coordinates can
     /// proceed.
     Coordinate(RequestId),
@@ -366,7 +378,9 @@ impl KeyOp {
     pub const fn is_foreground(&self) -> bool {
         match self {
             Self::Read(_) | Self::ReadHint(_) | Self::Coordinate(_) | Self::Strict { .. } => true,
-            Self::Merge { write_options, .. } => matches!(write_options.priority, Priority::Foreground),
+            Self::Merge { write_options, .. } | Self::Edit { write_options, .. } => {
+                matches!(write_options.priority, Priority::Foreground)
+            }
             Self::DeleteHint(_)
             | Self::DropSuperseded { .. }
             | Self::Gc(_)
@@ -384,6 +398,7 @@ impl KeyOp {
             Self::Strict { write: None, .. } => 0,
             Self::Strict { write: Some(incoming), .. } => incoming.message.len() as u64,
             Self::Merge { incoming, .. } => incoming.size() as u64,
+            Self::Edit { write, .. } => write.object.len() as u64,
             Self::DeleteHint(stored) => stored.len() as u64,
             Self::DropSuperseded { .. }
             | Self::Gc(_)

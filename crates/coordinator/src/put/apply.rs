@@ -182,6 +182,7 @@ pub(super) fn apply_mutation(
     }
     let partition = hashed_key.partition;
     let (object, copies) = merge_current(store, hashed_key, &stored, draft);
+    store.record_arrived_bases(cx, &stored, &object);
     let time = cluster.clock.time(cx.now);
     let mut new_version = next_version(local, hashed_key, &object, params)?;
     let dot = new_version.dot;

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use gramme_base::ClusterVersion;
 use gramme_object::{BitField, BitOperation, Command, Content, Expiry, Overflow};
 use gramme_quorum::Quorum;
-use gramme_step::{Config, Input, RequestId, StoredState};
+use gramme_step::{Config, Input, Limits, RequestId, StoredState};
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{ReplicaStatus, Write};
 
@@ -13,7 +13,11 @@ use crate::harness::*;
 const STRING_BYTES: usize = 50_000;
 
 fn node(version: ClusterVersion) -> Harness {
-    let first = config(3, LIMITS);
+    node_with_limits(version, LIMITS)
+}
+
+fn node_with_limits(version: ClusterVersion, limits: Limits) -> Harness {
+    let first = config(3, limits);
     let config = Config { layout: first.layout.clone().with_cluster_version(version), ..first };
     let mut harness = start_with_config(config, StoredState::default());
     harness.verify_startup();
@@ -95,5 +99,16 @@ fn replica_without_edited_version_gets_whole_object() {
     coordinator.request_layers(B, id, &[lost.dot]);
     let (_, whole) = write_to_b(&mut coordinator);
     assert_eq!(deliver(&mut replica, &whole), ReplicaStatus::DoneSynced);
+    assert!(replica.objects[&crdt_key()] == coordinator.objects[&crdt_key()]);
+}
+
+#[test]
+fn replica_loads_edited_version_from_disk() {
+    let mut coordinator = node(ClusterVersion::SECOND);
+    let mut replica = node_with_limits(ClusterVersion::SECOND, Limits { cache_bytes: 0, ..LIMITS });
+    deliver(&mut replica, &append(&mut coordinator, STRING_BYTES).1);
+    let (_, edit) = append(&mut coordinator, 1);
+    assert!(edit.edited.is_some());
+    assert_eq!(deliver(&mut replica, &edit), ReplicaStatus::DoneSynced);
     assert!(replica.objects[&crdt_key()] == coordinator.objects[&crdt_key()]);
 }

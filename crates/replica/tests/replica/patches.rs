@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use gramme_api::{ClientGet, ClientPut, ClientRequest, Response};
+use gramme_api::{ClientGet, ClientPut, ClientRequest, CoordinatorScope, Response};
 use gramme_object::{
     Command, CommandContext, CommandOutcome, ConflictResolution, Expiry, Freshness, IncomingObject, Key,
     MessageObject, Mutation, NewVersion, Object, OutgoingObject, PatchPolicy, Program, Projection,
@@ -14,10 +14,11 @@ use gramme_quorum::{
     ReplyExtras,
 };
 use gramme_ring::NodeId;
+use gramme_router::RoutingGroup;
 use gramme_step::{BatchOp, ClientRequestId, Input, Limits, RequestId, ScriptJob, ScriptResult, StoredState};
 use gramme_vclock::{Actor, Dot};
 use gramme_wire::PeerMessage;
-use gramme_wire::peer::{DiskPressure, Heartbeat, HintReply, ReplicaStatus, WriteReply};
+use gramme_wire::peer::{CoordinationState, DiskPressure, Heartbeat, HintReply, ReplicaStatus, WriteReply};
 
 use crate::bulk_copy::compare_with;
 use crate::copied_pages::request_page_of;
@@ -264,6 +265,42 @@ fn coordinator_folds_concurrent_bases() {
     assert_eq!(deliver(&mut harness, &crdt_key(), other.whole()), ReplicaStatus::DoneSynced);
     write_without_c(&mut harness, set("local"));
     assert_eq!(stored(&harness).versions().len(), 1);
+}
+
+/// The preferred coordinator is behind a narrow link, and its fold of the same bases is probably in transit.
+#[test]
+fn late_base_that_put_reads_is_not_folded() {
+    let mut local = at_two_sites(2);
+    let is_remote_preferred = |key: &Key| {
+        let group = RoutingGroup::of(key, local.partition_of(key));
+        group.rank(C) < group.rank(LOCAL_ID)
+    };
+    let mut keys = (0..).map(|number| Key::new(REDIS_TYPE, "0", format!("{number}")).expect("valid parts"));
+    let key = keys.find(is_remote_preferred).expect("a key");
+    local.set_coordinator(&key, CoordinatorScope::Zone);
+    let layout = local.replica.layout().id();
+    local.peer_states.insert(C, CoordinationState { layout, ..CoordinationState::default() });
+    local.receive_state(C);
+
+    let base = Remote::base(&[]);
+    deliver(&mut local, &key, base.fold(set("one")).whole());
+    let mut peer = replica_with(&key, &base.write(Dot::new(Actor(3), 2), vec![set("other")], None));
+    local.drive(3 * SECOND, |_, _, _| None);
+    local.verify_startup();
+    let mut put = ClientPut { key: key.clone(), ..commands(vec![set("local")]) };
+    put.read_options.r = Quorum::Count(2);
+    put.options.w = Quorum::Count(2);
+    local.put(1, put);
+    while let Some(at) = local.sent.iter().position(|sent| matches!(sent.2, PeerMessage::Read(_))) {
+        let (to, id, message) = local.sent.remove(at);
+        peer.step(Input::Message { from: B, id, message });
+        let Some((.., PeerMessage::ReadReply(mut reply))) = peer.sent.pop() else { panic!("no reply") };
+        reply.header = header(reply.header.status);
+        local.step(Input::Message { from: to, id, message: PeerMessage::ReadReply(reply) });
+    }
+    local.commit_all();
+    assert!(!local.take_writes().is_empty());
+    assert!(Object::decode(&local.objects[&key]).expect("an object").has_patch());
 }
 
 #[test]

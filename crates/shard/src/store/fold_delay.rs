@@ -25,9 +25,9 @@ pub(super) struct FoldDelay {
     age_us: u64,
 }
 
-impl FoldDelay {
-    /// Records a merge that has turned the state `old` into `new`.
-    pub(super) fn on_merge(&mut self, cx: &StepContext, old: &Object, new: &Object) {
+impl ShardStore {
+    /// Records a merge that has turned the state `old` into `new`. A base can also arrive in the read of a put.
+    pub fn record_arrived_bases(&mut self, cx: &StepContext, old: &Object, new: &Object) {
         if new.collection_bytes() < cx.limits.patch_base_bytes || !has_concurrent_bases(new) {
             return;
         }
@@ -35,12 +35,10 @@ impl FoldDelay {
             new.siblings().iter().filter(|(dot, sibling)| sibling.is_base() && old.sibling(*dot).is_none());
         if let Some(written_ms) = added.map(|(_, sibling)| sibling.timestamp.millis()).max() {
             let age_us = cx.now.wall_clock_us.saturating_sub(written_ms.saturating_mul(1_000));
-            *self = Self { arrived_at: cx.now.monotonic, age_us };
+            self.fold_delay = FoldDelay { arrived_at: cx.now.monotonic, age_us };
         }
     }
-}
 
-impl ShardStore {
     /// Returns `true` if a fold of `object` may be in transit from a node that has been reachable since `up_since`.
     #[must_use]
     pub fn awaits_fold(&self, object: &Object, up_since: Instant, now: Instant) -> bool {

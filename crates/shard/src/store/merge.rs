@@ -14,8 +14,8 @@ use gramme_base::{debug_panic, planted};
 use gramme_object::{IncomingObject, MessageObject, Object, OutgoingObject, Sibling, WholeObject, limits};
 use gramme_ring::NodeId;
 use gramme_step::{
-    BatchOp, BatchSeq, CachedObject, CommitWaiter, DurabilityLevel, KeyOp, NewDots, Rejection, RowSummary,
-    SpaceUse, StagedUpdate, StepContext, WriteOptions, WriteWaiter, done_status,
+    BatchOp, BatchSeq, CachedObject, CommitWaiter, DurabilityLevel, KeyOp, NewDots, ReceivedWrite, Rejection,
+    RowSummary, SpaceUse, StagedUpdate, StepContext, WriteOptions, WriteWaiter, done_status,
 };
 use gramme_vclock::Dot;
 use gramme_wire::peer::{Priority, ReplicaStatus};
@@ -26,6 +26,12 @@ use super::ShardStore;
 /// about the row, even after garbage collection.
 pub(super) fn min_level(hashed_key: &HashedKey) -> DurabilityLevel {
     if hashed_key.key.is_strict() { DurabilityLevel::Synced } else { DurabilityLevel::Written }
+}
+
+/// Decodes a write. Returns `None` if it is malformed, or if its timestamp is too far in the future.
+fn validate(ReceivedWrite { object, dot, received_at_ms }: ReceivedWrite) -> Option<IncomingObject> {
+    let incoming = IncomingObject::decode(object).ok()?;
+    (!incoming.timestamp_of(dot)?.exceeds_max_skew(received_at_ms)).then_some(incoming)
 }
 
 /// An incoming object after the replica has supplied its withheld layers and removed its superseded versions.
@@ -75,6 +81,50 @@ impl ShardStore {
         write_options: WriteOptions,
     ) {
         self.submit(cx, hashed_key, KeyOp::Merge { incoming: Box::new(incoming), write_options });
+    }
+
+    /// Validates and merges a coordinator's write, whose object is an edit if it names an `edited` version.
+    pub(crate) fn write(
+        &mut self,
+        cx: &mut StepContext,
+        hashed_key: &HashedKey,
+        write: ReceivedWrite,
+        edited: Option<Dot>,
+        write_options: WriteOptions,
+    ) {
+        if let Some(base) = edited {
+            return self.submit(cx, hashed_key, KeyOp::Edit { write: Box::new(write), base, write_options });
+        }
+        match validate(write) {
+            Some(incoming) => self.merge(cx, hashed_key, incoming, write_options),
+            None => cx.notify(write_options.writer, ReplicaStatus::Rejected),
+        }
+    }
+
+    /// Merges an edit of the version `base`, or asks for the whole object if the key lacks that version.
+    pub(super) fn edit_loaded(
+        &mut self,
+        cx: &mut StepContext,
+        hashed_key: &HashedKey,
+        edit: ReceivedWrite,
+        base: Dot,
+        write_options: WriteOptions,
+    ) {
+        let cached = self.cache.cached(hashed_key);
+        let Some(object) = cached.and_then(|cached| cached.object.apply_edit(base, &edit.object)) else {
+            let missing = Rejection::MissingLayers(vec![base]);
+            return cx.notify_with(write_options.writer, ReplicaStatus::MissingLayers, missing);
+        };
+        if let Namespace::Hints(target) = hashed_key.namespace
+            && self.exceeds_hint_limit(cx, target, object.len() as u64)
+        {
+            cx.stats.hints_over_limit += 1;
+            return cx.notify(write_options.writer, ReplicaStatus::HintsFull);
+        }
+        match validate(ReceivedWrite { object, ..edit }) {
+            Some(incoming) => self.merge_loaded(cx, hashed_key, incoming, write_options),
+            None => cx.notify(write_options.writer, ReplicaStatus::Rejected),
+        }
     }
 
     /// Submits the result of a put that this node coordinates to storage, and notifies the writer once it is
@@ -324,7 +374,7 @@ impl ShardStore {
         new_dots
             .extend(merged.iter().flat_map(|merged| self.mark_seen(hashed_key, merged, &writer)).flatten());
         if let Some(merged) = &merged {
-            self.fold_delay.on_merge(cx, &old.object, merged);
+            self.record_arrived_bases(cx, &old.object, merged);
         }
         let sequence = if new.versions().is_empty() && has_ended && new_dots.is_empty() {
             if !old.stored.is_empty() {

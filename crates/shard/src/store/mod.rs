@@ -575,6 +575,9 @@ impl ShardStore {
             KeyOp::Merge { incoming, write_options } => {
                 self.merge_loaded(cx, hashed_key, *incoming, write_options);
             }
+            KeyOp::Edit { write, base, write_options } => {
+                self.edit_loaded(cx, hashed_key, *write, base, write_options);
+            }
             KeyOp::Coordinate(put) => cx.completions.push_back(Completion::Loaded { put, result: Ok(()) }),
             KeyOp::Strict { reply_to, ballot, write } => {
                 self.vote_loaded(cx, hashed_key, reply_to, ballot, write.map(|write| *write));
@@ -600,6 +603,7 @@ impl ShardStore {
             }
             KeyOp::ReadHint(read) => self.add_hint(cx, read, Err(LoadFailed)),
             KeyOp::Merge { write_options: WriteOptions { writer, .. }, .. }
+            | KeyOp::Edit { write_options: WriteOptions { writer, .. }, .. }
             | KeyOp::DropSuperseded { writer, .. } => {
                 cx.notify(writer, ReplicaStatus::DiskError);
             }
