@@ -136,7 +136,9 @@ impl<'a> Ranking<'a> {
     /// Returns a value that is lower for an owner that is preferred.
     fn preference(&self, owner: NodeId) -> impl Ord + use<> {
         let route = self.route(owner);
-        (self.is_unavailable_by(owner, route), route.phase, self.position(owner))
+        // The nodes may disagree about this, so it must not affect a routed put.
+        let may_reject = !self.is_routed && self.cluster.link(owner).is_low_on_space();
+        (self.is_unavailable_by(owner, route), route.phase, may_reject, self.position(owner))
     }
 
     /// Returns the preferred owner among those that are not `skipped`.

@@ -8,8 +8,8 @@ use gramme_step::{BatchOp, BatchSeq, Input, Limits, RequestId, StoredState};
 use gramme_vclock::{Actor, Context, Dot};
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{
-    CompareRange, CompareRangeReply, ComparedKey, DiskPressure, Durability, GetProgress, Hint, Read, Repair,
-    ReplicaStatus, Write,
+    CompareRange, CompareRangeReply, ComparedKey, DiskPressure, Durability, GetProgress, Heartbeat, Hint,
+    Read, Repair, ReplicaStatus, Write,
 };
 
 use crate::harness::*;
@@ -64,6 +64,18 @@ fn node_with_full_disk_forwards_puts_to_another_owner() {
     harness.put(1, client_put("x"));
     assert!(matches!(harness.sent.as_slice(), [(_, _, PeerMessage::Forward(_))]), "{:?}", harness.sent);
     assert!(harness.pending.is_empty());
+}
+
+#[test]
+fn plain_put_is_not_forwarded_to_owner_with_full_disk() {
+    let key = harness(5).foreign_key();
+    for full in harness(5).owners_of(&key) {
+        let mut harness = harness(5);
+        harness.connect();
+        harness.heartbeat_from(full, Heartbeat { disk_pressure: DiskPressure::Low, ..default_heartbeat() });
+        harness.put(1, ClientPut { key: key.clone(), ..client_put("x") });
+        assert!(matches!(harness.take_forwards()[..], [(owner, _)] if owner != full));
+    }
 }
 
 #[test]
