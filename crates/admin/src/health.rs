@@ -106,6 +106,7 @@ pub fn evaluate(status: &mut StatusResponse, is_stable: bool) {
         checks.insert(0, not_safe_to_stop(status));
     }
     checks.extend(status.nodes.iter().filter_map(|node| degraded_node(status, node)));
+    checks.extend(crate::site::sites_behind(&status.sites));
     checks.extend(expired_secret(status));
     checks.extend(expiring_soon(status));
     checks.extend(status.nodes.iter().filter_map(clock_offset));
@@ -563,7 +564,12 @@ fn excessive_quorum(status: &StatusResponse) -> Option<HealthCheck> {
 /// Reports that keys have fewer replicas than the operator has set, and will not get them without a plan.
 fn too_few_replicas(status: &StatusResponse) -> Option<HealthCheck> {
     let StatusResponse { n, wanted_n, partitions_below_n, .. } = *status;
-    let message = if n < wanted_n {
+    let message = if n < wanted_n && !status.sites.is_empty() {
+        format!(
+            "N is {n} instead of {wanted_n}, because a site has too few members. Join new nodes, or lower its replicas in \
+             the layout file, and run `gramme plan apply FILE`."
+        )
+    } else if n < wanted_n {
         let remedy = if status.nodes.len() >= usize::from(wanted_n) {
             format!(
                 "Make sure that {wanted_n} members have a weight above 0, and run `gramme plan set-replicas {wanted_n}`"

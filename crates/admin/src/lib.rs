@@ -17,5 +17,6 @@ pub mod ring;
 pub mod ring_change;
 pub mod rows;
 pub mod sanitize;
+pub mod site;
 pub mod status;
 pub mod users;

@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 use crate::health::DEFAULT_N;
 use crate::names::NodeNames;
 use crate::ring::LayoutVersion;
+use crate::site::{SiteLayout, describe_location, plan_table};
 use crate::status::NodeState;
 
 /// The admin API's view of a plan: the staged cluster layout changes and their predicted effects.
@@ -25,6 +26,12 @@ pub struct PlanResponse {
     pub partition_count: BeforeAfter<u32>,
     pub cluster_version: BeforeAfter<u8>,
     pub nodes: Vec<PlannedNode>,
+    /// The sites that result from the plan.
+    #[serde(default)]
+    pub sites: Vec<SiteLayout>,
+    /// A description of each change that the plan makes to the guarantees of a bucket.
+    #[serde(default)]
+    pub guarantee_changes: Vec<String>,
     /// The number of partitions whose owners change under the staged layout changes.
     pub partitions_moved: usize,
     pub replicas_moved: usize,
@@ -53,6 +60,8 @@ pub struct PlannedNode {
     pub id: String,
     pub state: NodeState,
     pub zone: String,
+    #[serde(default)]
+    pub site: String,
     pub weight: u32,
     /// The number of partitions that the node owns before the staged layout changes are committed.
     pub before: usize,
@@ -113,6 +122,10 @@ pub fn render(view: &PlanResponse, names: &NodeNames) -> String {
     let mut output: String = view.changes.iter().map(|change| names.replace_ids(change) + "\n").collect();
     let table = node_table(view, names);
     output += &format!("{}\n", table.trim_fmt());
+    if !view.sites.is_empty() {
+        output += &format!("{}\n", plan_table(&view.sites).trim_fmt());
+    }
+    output.extend(view.guarantee_changes.iter().map(|change| format!("{change}\n")));
     let BeforeAfter { before, after } = view.n;
     if before != after {
         output += &format!("N changes from {before} to {after}\n");
@@ -135,7 +148,7 @@ pub fn render(view: &PlanResponse, names: &NodeNames) -> String {
     let weighted_nodes = view.nodes.iter().filter(|node| node.weight > 0).count();
     if after < view.wanted_n.after {
         output += &format!("N rises to {} when you add enough nodes\n", view.wanted_n.after);
-    } else if after < DEFAULT_N && weighted_nodes >= usize::from(DEFAULT_N) {
+    } else if view.sites.is_empty() && after < DEFAULT_N && weighted_nodes >= usize::from(DEFAULT_N) {
         output += &format!(
             "N = {after}; run `gramme plan set-replicas {DEFAULT_N}` to store each key on {DEFAULT_N} nodes\n"
         );
@@ -156,7 +169,7 @@ pub fn render(view: &PlanResponse, names: &NodeNames) -> String {
     }
     let owners = view.nodes.iter().filter(|node| node.after > 0);
     let (without, with): (Vec<_>, Vec<_>) = owners.partition(|node| node.zone.is_empty());
-    if let Some(node) = without.first().filter(|_| !with.is_empty()) {
+    if let Some(node) = without.iter().find(|node| with.iter().any(|other| other.site == node.site)) {
         let id = names.replace_ids(&node.id);
         output += &format!(
             "nodes without a zone are treated as one additional zone; assign one with `gramme plan \
@@ -184,7 +197,7 @@ fn node_table(view: &PlanResponse, names: &NodeNames) -> Table {
     table.load_style(presets::NOTHING).set_header([
         "node",
         "state",
-        "zone",
+        if view.sites.is_empty() { "zone" } else { "site/zone" },
         "weight",
         "partitions",
         "planned",
@@ -195,7 +208,7 @@ fn node_table(view: &PlanResponse, names: &NodeNames) -> Table {
         table.add_row([
             names.replace_ids(&node.id),
             node.state.to_string(),
-            node.zone.clone(),
+            describe_location(&node.site, &node.zone),
             node.weight.to_string(),
             node.before.to_string(),
             node.after.to_string(),
@@ -224,6 +237,7 @@ mod tests {
             id: id.to_owned(),
             state: NodeState::Alive,
             zone: String::new(),
+            site: String::new(),
             weight: 100,
             before,
             after,
@@ -261,6 +275,7 @@ mod tests {
             id: id.to_owned(),
             state: NodeState::Alive,
             zone: String::new(),
+            site: String::new(),
             weight: 100,
             before: 0,
             after: 0,

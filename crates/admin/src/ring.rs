@@ -1,5 +1,7 @@
 //! Request and response bodies of `/admin/ring` and `/admin/transfers`.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 
 use crate::status::{NodeState, ReceivingStatus};
@@ -16,6 +18,9 @@ pub struct RingResponse {
     pub partitions: usize,
     pub partitions_transferring: usize,
     pub members: Vec<RingMember>,
+    /// The stated replicas of each site. Empty if the layout has no sites.
+    #[serde(default)]
+    pub sites: BTreeMap<String, u8>,
     /// The nodes that have joined but are not part of the layout yet.
     pub unassigned_nodes: Vec<NodeAddresses>,
     /// The IDs of the nodes that were removed permanently.
@@ -27,6 +32,8 @@ pub struct RingResponse {
 pub struct RingMember {
     pub id: String,
     pub zone: String,
+    #[serde(default)]
+    pub site: String,
     pub weight: u32,
     /// The member's addresses, or `None` if the responding node has not received them.
     pub addresses: Option<Vec<String>>,

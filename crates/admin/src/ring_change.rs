@@ -3,6 +3,8 @@
 //! The CLI and the HTTP API share these types, so their definitions cannot diverge. The exceptions are the
 //! commands that accept several nodes, which the CLI defines itself and expands to one change per node.
 
+use std::collections::BTreeMap;
+
 use clap::Subcommand;
 use serde::{Deserialize, Serialize};
 
@@ -42,6 +44,8 @@ pub enum Change {
         node: String,
         #[serde(default)]
         zone: String,
+        #[serde(default, skip_serializing_if = "String::is_empty")]
+        site: String,
         #[serde(default = "default_weight")]
         weight: u32,
     },
@@ -83,6 +87,12 @@ pub enum Change {
         /// The new zone, such as a rack or data center. The replicas of a key are spread across zones
         zone: String,
     },
+    /// Sets the site of a member that has none.
+    #[command(skip)]
+    SetSite { node: String, site: String },
+    /// Replaces the sites, and the replicas of each.
+    #[command(skip)]
+    SetSites { replicas: BTreeMap<String, u8> },
     /// Stage changing the replication factor
     SetReplicas {
         /// The number of replicas of each key (N)
@@ -108,9 +118,14 @@ impl Change {
             | Self::Remove { node }
             | Self::ForceRemove { node }
             | Self::SetWeight { node, .. }
+            | Self::SetSite { node, .. }
             | Self::SetZone { node, .. } => vec![node],
             Self::Replace { old, new } => vec![old, new],
-            Self::RevokeClient { .. } | Self::SetReplicas { .. } | Self::Split | Self::Upgrade => Vec::new(),
+            Self::RevokeClient { .. }
+            | Self::SetSites { .. }
+            | Self::SetReplicas { .. }
+            | Self::Split
+            | Self::Upgrade => Vec::new(),
         }
     }
 }

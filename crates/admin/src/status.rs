@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::health_check::HealthCheck;
 use crate::plan::format_size;
+use crate::site::SiteStatus;
 
 /// The state of the cluster, as seen by the node that responds.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -91,6 +92,9 @@ pub struct StatusResponse {
     pub large_groups: Vec<LargeGroup>,
     /// The largest collections that approach the size limit, largest first.
     pub large_collections: Vec<LargeCollection>,
+    /// The sites, sorted by name. Empty if the layout has none.
+    #[serde(default)]
+    pub sites: Vec<SiteStatus>,
     /// The members, sorted by name.
     pub nodes: Vec<MemberStatus>,
     pub unassigned_nodes: Vec<UnassignedNode>,
@@ -159,6 +163,9 @@ pub struct MemberStatus {
     pub supported_version: Option<u8>,
     /// The member's failure domain. Empty if it has none.
     pub zone: String,
+    /// The member's site. Empty if the layout has none.
+    #[serde(default)]
+    pub site: String,
     /// Whether this member is the responding node.
     pub is_self: bool,
     pub state: NodeState,

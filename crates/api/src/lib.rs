@@ -31,11 +31,11 @@ pub use properties::{
 pub use request::{
     BackgroundStatus, ClientGet, ClientListKeys, ClientLock, ClientPut, ClientRequest, ClientUnlock,
     ClientWatch, ClusterStatus, ClusterTime, Cursor, DataLossReport, ExchangeProgress, ExplainResult,
-    ExportPage, ExportSources, GcBlocker, GetResult, HintBacklog, HostStatus, INDEXES, IndexItem,
-    IndexResult, IndexStatus, KeysPage, LeafDigests, LockGrant, LockPurpose, MAX_PLAN_CHANGES, MAX_WAIT_MS,
-    NodeStatus, PlanChange, PlanCommand, PlanError, PlanNode, PlanView, PutResult, RangeResult,
-    RecoveringPartition, ReplicaContent, ReplicaInfo, Response, ScrubProgress, Snapshot, TransferNode,
-    TransfersView, Validity,
+    ExportPage, ExportSources, GcBlocker, GetResult, GuaranteeChange, GuaranteeEffect, HintBacklog,
+    HostStatus, INDEXES, IndexItem, IndexResult, IndexStatus, KeysPage, LeafDigests, LockGrant, LockPurpose,
+    MAX_PLAN_CHANGES, MAX_WAIT_MS, NodeStatus, PlanChange, PlanCommand, PlanError, PlanNode, PlanView,
+    PutResult, RangeResult, RecoveringPartition, ReplicaContent, ReplicaInfo, Response, ScrubProgress,
+    SiteError, SiteStatus, SiteSummary, Snapshot, TransferNode, TransfersView, Validity,
 };
 pub use signing::SigningKeys;
 pub use stats::Stats;

@@ -68,9 +68,18 @@ pub enum CoordinatorScope {
     Zone,
     /// Every owner coordinates the writes that it receives.
     Any,
+    /// The name of `Zone` in a layout with sites, where it is the default.
+    Site,
 }
 
-gramme_base::enums! { CoordinatorScope { Cluster = 1, Zone = 2, Any = 3 } }
+impl CoordinatorScope {
+    /// Returns `true` if each site has its own coordinators, or each zone if there are no sites.
+    pub const fn is_per_site(self) -> bool {
+        matches!(self, Self::Zone | Self::Site)
+    }
+}
+
+gramme_base::enums! { CoordinatorScope { Cluster = 1, Zone = 2, Any = 3, Site = 4 => SECOND } }
 
 /// Whether the reads and pipelines of a Redis database wait for the writes of other keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -93,7 +102,8 @@ impl BucketProperties {
     pub fn needs_one_replica(&self, replicas: u8) -> bool {
         let is_at_most_one =
             |quorum: Quorum, default| quorum.resolve(replicas, default).is_ok_and(|count| count <= 1);
-        [self.r, self.w].into_iter().all(|quorum| is_at_most_one(quorum, Quorum::Majority))
+        self.zones <= 1
+            && [self.r, self.w].into_iter().all(|quorum| is_at_most_one(quorum, Quorum::Majority))
             && [self.pr, self.pw].into_iter().all(|quorum| is_at_most_one(quorum, Quorum::Count(0)))
     }
 }
@@ -172,19 +182,22 @@ impl PropertyType for BucketDurability {
 }
 
 impl PropertyType for CoordinatorScope {
-    const EXPECTED: &str = "cluster, zone or any";
+    const EXPECTED: &str = "cluster, site, zone or any";
 
     fn to_value(self) -> PropertyValue {
         let name = match self {
             Self::Cluster => "cluster",
             Self::Zone => "zone",
             Self::Any => "any",
+            Self::Site => "site",
         };
         PropertyValue::Text(name.to_owned())
     }
 
     fn from_value(value: &PropertyValue) -> Option<Self> {
-        [Self::Cluster, Self::Zone, Self::Any].into_iter().find(|scope| scope.to_value() == *value)
+        [Self::Cluster, Self::Site, Self::Zone, Self::Any]
+            .into_iter()
+            .find(|scope| scope.to_value() == *value)
     }
 }
 
@@ -328,7 +341,8 @@ properties! {
     /// `gramme restore` and `gramme import` still write
     read_only: bool = false,
     /// where writes that depend on the current value run. `cluster`: at one owner per key, which makes them
-    /// [atomic in normal operation](atomic-commands.md). `zone`: at one owner per key and zone. `any`: at any owner
+    /// [atomic in normal operation](atomic-commands.md). `site`, the default with sites: at one owner per key and site.
+    /// `zone`: the same, for zones in a layout without sites. `any`: at any owner
     coordinator: CoordinatorScope = CoordinatorScope::Cluster,
     /// whether every read goes to all owners. If `false`, most reads start with [only as many as they
     /// need](replication-and-repair.md#hedged-reads)
@@ -337,6 +351,8 @@ properties! {
     /// for a Redis database. `serial`: requests give the [results of one Redis server](atomic-commands.md). `relaxed`:
     /// reads use any quorum and can see part of a transaction, and a pipeline's commands on different keys run in any order
     ordering: CommandOrdering = CommandOrdering::Serial => SECOND,
+    /// number of sites that must acknowledge a write, or of zones if there are no sites; 0 or 1 means no requirement
+    zones: u32 = 0 => SECOND,
     /// the property of the test-only next version: whether the coordinator rejects deletes as in a read-only bucket
     test_next: bool = false => TEST_NEXT,
 }
@@ -405,6 +421,12 @@ impl PropertiesPatch {
         for (name, quorum) in [("pr", self.pr), ("pw", self.pw)] {
             let checked = quorum.map(|quorum| quorum.resolve(replicas, Quorum::Count(0)));
             checked.transpose().map_err(|error| invalid(name, error.to_string()))?;
+        }
+        if self.zones > Some(replicas.into()) {
+            return Err(invalid(
+                "zones",
+                format!("must be at most the number of replicas, which is {replicas}"),
+            ));
         }
         if self.max_siblings == Some(0) {
             return Err(invalid("max_siblings", "must be at least 1".to_owned()));

@@ -251,6 +251,12 @@ bugs! {
     IgnoreClaimedLayout,
     /// handover: ignore the claim of a node that coordinates for this node's zone
     IgnoreCoveringClaim,
+    /// sites: excuse an owner that is merely suspect
+    ExcuseSuspectOwner,
+    /// sites: check the thresholds of a transfer only for all owners together
+    TransferIgnoresSites,
+    /// sites: report a site's time without a member that has failed
+    LagIgnoresFailedMember,
     /// handover: lower a claim while puts that it covers are running
     ReleaseBeforeDrain,
     /// handover: coordinate as soon as the node has started

@@ -398,6 +398,9 @@ pub(crate) enum PlanCommand {
         /// zones
         #[arg(long, default_value = "")]
         zone: String,
+        /// The nodes' site, which is required if the cluster has sites
+        #[arg(long, default_value = "")]
+        site: String,
         /// Each node's capacity relative to the other nodes
         #[arg(long, default_value_t = DEFAULT_WEIGHT)]
         weight: u32,
@@ -450,16 +453,19 @@ pub(crate) enum PlanCommand {
 
 #[derive(Debug, Args)]
 pub(crate) struct ApplyArgs {
-    /// A TOML file with `replicas = N` and a table `[members]` of entries such as `n1 = { zone = "a", weight = 100 }`,
-    /// or - for standard input
+    /// A TOML file with `replicas = N` or a table `[sites]`, and a table `[members]` of entries such as
+    /// `n1 = { zone = "a", weight = 100 }`, or - for standard input
     pub(crate) file: PathBuf,
     /// Allow removing this member, which the file no longer lists, by name or ID. It transfers its partitions and
     /// leaves permanently. Repeat the option for each member
     #[arg(long, value_name = "NODE")]
     pub(crate) remove: Vec<String>,
-    /// Allow lowering the number of replicas to N, the value in the file
+    /// Allow lowering the number of replicas to N, the value in the file or the sum of its sites
     #[arg(long, value_name = "N")]
     pub(crate) lower_replicas: Option<u8>,
+    /// Allow this site to lose all its replicas, so that it can no longer serve alone. Repeat the option for each site
+    #[arg(long, value_name = "SITE")]
+    pub(crate) dependent_site: Vec<String>,
     /// Show the difference without changing anything
     #[arg(long)]
     pub(crate) dry_run: bool,

@@ -86,10 +86,10 @@ impl Config {
         Ok(Self::new(credentials, seeds))
     }
 
-    /// Sets the client's zone, so that owners in other zones are used only if the owners in this zone fail.
+    /// Sets the client's site, or its zone if the cluster has no sites. The client uses other nodes only if those there fail.
     ///
-    /// By default, the client prefers the zone of the seed that responds first, unless other zones are much
-    /// faster. If all nodes run on one machine, that zone is arbitrary.
+    /// By default, the client stays at the site of the seed that responds first. Without sites, it prefers that seed's zone,
+    /// unless other zones are much faster. If all nodes run on one machine, that seed is arbitrary.
     #[must_use]
     pub fn zone(mut self, zone: impl Into<String>) -> Self {
         self.zone = Some(zone.into());
@@ -489,14 +489,14 @@ impl Client {
 /// first seed to respond.
 fn router(layout: Layout, zone: Option<String>, nearest: &Role) -> Result<Router, ConnectError> {
     let nearest = layout.members().iter().find(|member| Role::Node(member.id) == *nearest).cloned();
-    let zones: BTreeSet<_> = layout.members().iter().map(|member| member.zone.clone()).collect();
+    let zones: BTreeSet<_> = layout.members().iter().map(|member| member.site_or_zone().to_owned()).collect();
     let mut router = Router::new(layout);
     match zone {
         Some(zone) if !zones.contains(&zone) => return Err(ConnectError::Zone { zone, zones }),
         Some(zone) => router.pin_zone(zone),
         None => {
             if let Some(member) = nearest {
-                router.prefer_zone(member.zone);
+                router.stay_near(member.id);
             }
         }
     }
@@ -632,8 +632,20 @@ async fn query_seed(
     Ok((rpc.connection().role().clone(), fetch_ring(&rpc, timeout).await?))
 }
 
+/// Fetches the ring, and fetches it again with its sites if its zones may be sites. An old node would reject that request.
 async fn fetch_ring(rpc: &RpcClient, timeout: Duration) -> Result<RingReply, ConnectError> {
-    let message = ClientMessage::GetRing(GetRing { version: 0 });
+    let ring = request_ring(rpc, timeout, false).await?;
+    let may_have_sites = ring.layout.cluster_version() >= ClusterVersion::SECOND
+        && ring.layout.members().iter().any(|member| !member.zone.is_empty());
+    if may_have_sites { request_ring(rpc, timeout, true).await } else { Ok(ring) }
+}
+
+async fn request_ring(
+    rpc: &RpcClient,
+    timeout: Duration,
+    knows_sites: bool,
+) -> Result<RingReply, ConnectError> {
+    let message = ClientMessage::GetRing(GetRing { version: 0, knows_sites });
     let mut body = Vec::new();
     message.encode(&mut body);
     let result = rpc.call(message.method(), body.into(), timeout).await;

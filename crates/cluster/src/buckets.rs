@@ -350,7 +350,15 @@ impl Buckets {
     /// Returns `true` if any bucket has one coordinator per zone, which shows that the zones are separate sites.
     pub(crate) fn has_zone_coordinators(&self) -> bool {
         let mut patches = self.records().filter_map(MetadataRecord::patch);
-        patches.any(|patch| patch.coordinator == Some(CoordinatorScope::Zone))
+        patches.any(|patch| patch.coordinator.is_some_and(CoordinatorScope::is_per_site))
+    }
+
+    /// Sets the default of the property `coordinator`, which depends on whether the layout has sites.
+    pub fn set_has_sites(&mut self, has_sites: bool) {
+        for (_, bucket_type) in self.types.iter_mut().filter(|(name, _)| *name != STRICT_TYPE) {
+            bucket_type.initial.coordinator =
+                if has_sites { CoordinatorScope::Site } else { CoordinatorScope::Cluster };
+        }
     }
 
     /// Returns the property overrides of every bucket and bucket type.

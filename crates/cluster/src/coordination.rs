@@ -16,7 +16,7 @@
 //!
 //! # Zones
 //!
-//! With `coordinator=zone`, a node runs the puts from another zone only if no owner there is a better choice. Its claim says
+//! Here, a zone is a site if the layout has sites. With one coordinator per zone, a node runs the puts from another zone only if no owner there is a better choice. Its claim says
 //! whether that may be the case. Otherwise it does not apply to those puts, so a handover within a site does not wait for the
 //! claims of the other site. In return, a node starts them only after the owners in that zone have acknowledged the wider claim.
 //! A node neither claims nor starts the puts of a zone in which it reaches no member, so the end of a network partition does not
@@ -45,7 +45,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use gramme_base::planted;
 use gramme_gossip::MemberState;
-use gramme_ring::{Layout, NodeId, change::LayoutId};
+use gramme_ring::{Layout, Member, NodeId, change::LayoutId};
 use gramme_step::{Instant, StepContext, Timer};
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{self, Claim, CoordinationState, CoordinationVersion, Degradation, Phase};
@@ -210,11 +210,11 @@ fn has_lasted(since: &mut Option<Instant>, condition: bool, now: Instant, timeou
 /// Returns the lowest number of owners that serve the reads of a partition, for each zone.
 fn min_owners_by_zone(layout: &Layout) -> BTreeMap<String, usize> {
     let mut min_owners: BTreeMap<_, _> =
-        layout.members().iter().map(|member| (member.zone.clone(), usize::MAX)).collect();
+        layout.members().iter().map(|member| (member.site_or_zone().to_owned(), usize::MAX)).collect();
     for partition in layout.partitions() {
         let owners: Vec<_> = layout.read_owners(partition).filter_map(|owner| layout.member(owner)).collect();
         for (zone, min) in &mut min_owners {
-            *min = owners.iter().filter(|owner| owner.zone == *zone).count().min(*min);
+            *min = owners.iter().filter(|owner| owner.site_or_zone() == zone).count().min(*min);
         }
     }
     min_owners
@@ -444,7 +444,7 @@ impl Coordination {
         for (&node, link) in self.links.range(local_id..).chain(self.links.range(..local_id)) {
             let can_relay = link.can_relay();
             let is_serving = link.peer_state().is_some_and(|state| state.phase == Phase::Serving);
-            let zone = layout.member(node).map(|member| &member.zone);
+            let zone = layout.site_of(node);
             let count = counts.entry((can_relay, is_serving, zone)).or_insert(0);
             *count += 1;
             ranked.push(((!can_relay, *count), node));
@@ -496,17 +496,17 @@ impl Coordination {
         let mut passed_over: BTreeMap<&str, usize> = BTreeMap::new();
         for member in layout.members() {
             let Route { path, phase, .. } = self.route(member.id);
-            *passed_over.entry(&member.zone).or_default() +=
+            *passed_over.entry(member.site_or_zone()).or_default() +=
                 usize::from(path == Path::None || phase > self.phase);
         }
         passed_over.retain(|zone, count| self.min_owners.get(*zone).is_none_or(|owners| *count >= *owners));
-        passed_over.into_keys().chain(layout.member(local_id).map(|member| &*member.zone)).collect()
+        passed_over.into_keys().chain(layout.site_of(local_id)).collect()
     }
 
     /// Returns the zones in which this node may reach a peer.
     fn reached_zones<'a>(&self, layout: &'a Layout) -> BTreeSet<&'a str> {
         let reached = layout.members().iter().filter(|member| self.route(member.id).path != Path::None);
-        reached.map(|member| &*member.zone).collect()
+        reached.map(Member::site_or_zone).collect()
     }
 
     /// Returns the claim that this node needs for new puts, toward the peer with the given route.
@@ -534,7 +534,7 @@ impl Coordination {
         let covered_zones = self.covered_zones(cx.local_id(), layout);
         let reached_zones = self.reached_zones(layout);
         let is_in = |zones: &BTreeSet<&str>, node: NodeId| {
-            layout.member(node).is_none_or(|member| zones.contains(&*member.zone))
+            layout.site_of(node).is_none_or(|zone| zones.contains(zone))
         };
         let unreachable: Vec<NodeId> =
             self.links.iter().filter(|(_, link)| !link.is_direct()).map(|(node, _)| *node).collect();

@@ -293,23 +293,25 @@ impl ClusterState {
         if 2 * reporters.len() < members.len() {
             return false;
         }
-        let is_neighbor = |other: &Member| other.id != member.id && other.zone == member.zone;
+        let has_sites = self.map.layout().has_sites() || self.buckets.has_zone_coordinators();
+        let is_neighbor =
+            |other: &Member| other.id != member.id && other.site_or_zone() == member.site_or_zone();
         if !members.iter().any(is_neighbor) {
             // The only node of a zone cannot be told apart from the zone's uplink. A site must keep its own coordinator.
-            return reporters.windows(2).any(|pair| pair[0].zone != pair[1].zone)
-                && !self.buckets.has_zone_coordinators();
+            return reporters.windows(2).any(|pair| pair[0].site_or_zone() != pair[1].site_or_zone())
+                && !has_sites;
         }
         // A busy machine can delay probes within a site while the link to another site is bad. That link explains the reports
         // from other zones if they also name a neighbor, unless that neighbor is slow or down for its own zone too.
         let is_named_only_by_other_zones = |neighbor: &Member| {
             reporters_of.get(&neighbor.id).is_some_and(|others| {
-                others.iter().any(|other| other.zone != member.zone)
+                others.iter().any(|other| other.site_or_zone() != member.site_or_zone())
                     && !others.iter().any(|other| is_neighbor(other))
             })
         };
         let has_bad_uplink =
             members.iter().any(|other| is_neighbor(other) && is_named_only_by_other_zones(other))
-                && self.buckets.has_zone_coordinators();
+                && has_sites;
         let neighbors = reporters.iter().filter(|reporter| is_neighbor(reporter)).count();
         if has_bad_uplink { 2 * neighbors >= members.len() } else { neighbors > 0 }
     }

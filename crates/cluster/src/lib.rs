@@ -12,8 +12,10 @@ mod metadata_update;
 mod partition_map;
 mod peers;
 mod rollback;
+mod site_quorum;
+mod site_reports;
 
-use gramme_api::{BucketProperties, HashedKey};
+use gramme_api::{BucketProperties, CoordinatorScope, HashedKey};
 use gramme_base::planted;
 use gramme_gossip::Input as GossipInput;
 use gramme_object::Key;
@@ -35,6 +37,8 @@ pub use members::Members;
 pub use partition_map::{PartitionMap, QuorumSpec};
 pub use peers::{HEARTBEAT_TTL_US, Peers};
 pub use rollback::{PROVISIONAL_DELAY_US, RollbackCheck, RollbackDetector, VERIFY_TIMEOUT_US};
+pub use site_quorum::{Outlook, QuorumScope, SiteQuorum, SiteView};
+pub use site_reports::SiteReports;
 
 /// The assumed maximum time from a write's timestamp to its arrival at a fallback node, in milliseconds.
 ///
@@ -76,6 +80,7 @@ pub struct ClusterState {
     pub peers: Peers,
     pub links: Links,
     pub coordination: Coordination,
+    pub site_reports: SiteReports,
     latencies: LatencyMonitor,
     updates: PendingUpdates,
 }
@@ -85,10 +90,12 @@ impl ClusterState {
     pub fn new(
         local_id: NodeId,
         map: PartitionMap,
-        buckets: Buckets,
+        mut buckets: Buckets,
         rollback_detector: RollbackDetector,
         members: Members,
+        site_reports: SiteReports,
     ) -> Self {
+        buckets.set_has_sites(map.layout().has_sites());
         let clock = ClockMonitor::new(map.layout().members().len() == 1);
         let peers = Peers::default();
         let updates = PendingUpdates::default();
@@ -107,6 +114,7 @@ impl ClusterState {
             peers,
             links: Links::new(local_id),
             coordination,
+            site_reports,
             latencies: LatencyMonitor::default(),
             updates,
         }
@@ -115,6 +123,12 @@ impl ClusterState {
     /// Returns how far and how usable `node` is. It may be the local node.
     pub fn link(&self, node: NodeId) -> Link<'_> {
         Link::new(node, &self.links, &self.peers, self.map.layout())
+    }
+
+    /// Returns the round trip to the farthest member that is alive, in microseconds and up to one second.
+    pub fn max_round_trip_us(&self) -> u64 {
+        let links = self.map.members().iter().map(|member| self.link(member.id)).filter(Link::is_alive);
+        links.filter_map(|link| link.round_trip_us()).max().unwrap_or(0).min(1_000_000)
     }
 
     /// Passes the `strict_keys` properties and the user accounts to the runtime that drives the node's state
@@ -135,7 +149,23 @@ impl ClusterState {
     /// directory, with users that were since removed.
     pub fn needs_one_replica(&self, key: &Key) -> bool {
         self.properties(key)
-            .is_some_and(|properties| properties.needs_one_replica(self.map.replication_factor()))
+            .is_some_and(|properties| properties.needs_one_replica(self.replicas_for(&properties)))
+    }
+
+    /// Returns `true` if the requests of a bucket stay within a site by default.
+    pub fn is_site_scoped(&self, properties: &BucketProperties) -> bool {
+        let BucketProperties { r, w, pr, pw, zones, coordinator, .. } = *properties;
+        coordinator != CoordinatorScope::Cluster
+            && zones <= 1
+            && [r, w, pr, pw].into_iter().all(|quorum| self.map.fits_site(self.links.local_id, quorum))
+    }
+
+    /// Returns the number of replicas to which the quorums of a bucket refer at this node.
+    pub fn replicas_for(&self, properties: &BucketProperties) -> u8 {
+        match self.is_site_scoped(properties) {
+            true => self.map.local_replicas(self.links.local_id),
+            false => self.map.replication_factor(),
+        }
     }
 
     /// Returns `false` if this node has reached no peer since it started, unless `key` [needs only one replica](Self::needs_one_replica).

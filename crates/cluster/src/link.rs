@@ -85,7 +85,7 @@ impl RoundTrips {
 /// The measurements from which each [`Link`] is derived.
 #[derive(Debug)]
 pub struct Links {
-    local_id: NodeId,
+    pub(crate) local_id: NodeId,
     /// The disk pressure that this node reports in its heartbeats.
     pub local_disk_pressure: DiskPressure,
     round_trips: BTreeMap<NodeId, RoundTrips>,
@@ -167,8 +167,13 @@ impl<'a> Link<'a> {
 
     /// Returns `true` if the node is in the zone of the local node.
     pub fn is_in_local_zone(&self) -> bool {
-        let zone = |node: NodeId| self.layout.member(node).map(|member| &member.zone);
+        let zone = |node: NodeId| self.layout.member(node).map(|member| (&member.site, &member.zone));
         self.is_local() || zone(self.node) == zone(self.links.local_id)
+    }
+
+    /// Returns `true` if the node is at the site of the local node, or in its zone if there are no sites.
+    pub fn is_at_local_site(&self) -> bool {
+        self.is_local() || self.layout.site_of(self.node) == self.layout.site_of(self.links.local_id)
     }
 
     /// Returns the shortest recent round trip in microseconds, or `None` before the first measurement.
@@ -202,11 +207,11 @@ impl<'a> Link<'a> {
         latency_us < NEAR_US && !self.is_near()
     }
 
-    /// Returns `true` if the node is in another zone and at least 10 ms away. Even a late reply from the local zone then
-    /// usually arrives earlier.
+    /// Returns `true` if the node is not [at the local site](Self::is_at_local_site), and at least 10 ms away. Even a late
+    /// reply from the local site then usually arrives earlier.
     pub fn is_distant(&self) -> bool {
         self.round_trip_us().is_some_and(|round_trip_us| round_trip_us >= DISTANT_US)
-            && !self.is_in_local_zone()
+            && !self.is_at_local_site()
     }
 
     /// Returns `true` if the node is at least 40 ms away, whatever its zone. The round trip then outweighs the variation of

@@ -9,31 +9,45 @@ use std::sync::{Arc, OnceLock};
 use gramme_api::{HashedKey, Namespace, leaf_bits, leaf_range};
 use gramme_base::{Codec, planted};
 use gramme_object::Key;
-use gramme_quorum::{Quorum, QuorumError, QuorumSets, ReplicaPosition, ReplicaSet, ZoneRequirement};
+use gramme_quorum::{
+    Quorum, QuorumError, QuorumSets, ReplicaPosition, ReplicaSet, SiteRequirement, ZoneRequirement,
+};
 use gramme_ring::change::{Assignment, LayoutId};
 use gramme_ring::{Layout, Member, NodeId, PartitionId, Partitioner};
 use gramme_wire::peer::Heartbeat;
 
-/// A requested read or write quorum (such as a majority) and minimum zone count, not yet resolved to a number
-/// of replicas.
+use crate::site_quorum::QuorumScope;
+
+/// The replies that a request needs, such as a majority, not yet resolved to a number of replicas.
 ///
 /// It is resolved per owner set, because the old and new owner sets of a moving partition can differ in size.
 #[derive(Clone, Copy, Debug)]
 pub struct QuorumSpec {
     /// The quorum given in the request, or the bucket's default.
-    quorum: Quorum,
-    /// The minimum number of zones that the responding owners must span.
-    zones: u8,
+    pub(crate) quorum: Quorum,
+    /// The part of the quorum that must consist of owners.
+    pub(crate) primaries: Quorum,
+    /// The minimum number of sites or zones that the responding owners must span.
+    pub(crate) zones: u8,
+    /// The owners to which the quorums refer.
+    pub scope: QuorumScope,
 }
 
 impl QuorumSpec {
-    /// Creates a quorum specification from the `requested` quorum, or from the bucket's quorum if the request
-    /// uses the default.
-    pub const fn new(requested: Quorum, bucket: Quorum) -> Self {
-        Self { quorum: if matches!(requested, Quorum::Default) { bucket } else { requested }, zones: 0 }
+    /// A majority of all owners.
+    pub const CLUSTER_MAJORITY: Self = Self::new(Quorum::Majority, QuorumScope::Cluster);
+
+    /// Creates a specification that needs no primaries or zones.
+    pub const fn new(quorum: Quorum, scope: QuorumScope) -> Self {
+        Self { quorum, primaries: Quorum::Count(0), zones: 0, scope }
     }
 
-    /// Requires the quorum to span at least `zones` zones.
+    /// Requires `primaries` of the replies to come from owners.
+    pub const fn with_primaries(self, primaries: Quorum) -> Self {
+        Self { primaries, ..self }
+    }
+
+    /// Requires the quorum to span at least `zones` sites or zones.
     pub const fn with_zones(self, zones: u8) -> Self {
         Self { zones, ..self }
     }
@@ -179,10 +193,10 @@ impl PartitionMap {
         self.members().iter().map(|member| member.id).filter(move |id| *id != local_id)
     }
 
-    /// Returns a numeric ID for the node's zone: the index of the zone's first member.
+    /// Returns a numeric ID for the node's site or zone: the index of its first member.
     pub fn zone(&self, node: NodeId) -> u16 {
-        let zone = self.layout.member(node).map(|member| &member.zone);
-        let first = self.members().iter().position(|member| Some(&member.zone) == zone);
+        let site = self.layout.site_of(node);
+        let first = self.members().iter().position(|member| Some(member.site_or_zone()) == site);
         // At most 65,535 members.
         first.unwrap_or(0) as u16
     }
@@ -235,11 +249,19 @@ impl PartitionMap {
         Some(HashedKey { namespace: Namespace::Hints(owner), ..hashed_key.clone() })
     }
 
+    /// Returns the position of the one owner whose hint holds the puts that `fallback` coordinates: the first at its site.
+    pub fn coordinating_position(&self, partition: PartitionId, fallback: NodeId) -> ReplicaPosition {
+        let site = self.layout.site_of(fallback).filter(|_| self.layout.has_sites());
+        let index =
+            self.surviving(self.owner_sets(partition).0).position(|owner| self.layout.site_of(owner) == site);
+        ReplicaPosition { set: 0, index: index.unwrap_or(0) as u8 }
+    }
+
     /// Returns the owner set that serves reads and, during a transfer, the other owner set.
     ///
     /// Replica positions index into these sets. If all owners in one set have been removed, only the other
     /// set is returned.
-    fn owner_sets(&self, partition: PartitionId) -> (&[NodeId], Option<&[NodeId]>) {
+    pub(crate) fn owner_sets(&self, partition: PartitionId) -> (&[NodeId], Option<&[NodeId]>) {
         let (current, pending) = match self.layout.assignment(partition) {
             None => return (&[], None),
             Some(Assignment::Stable(owners)) => return (owners, None),
@@ -256,12 +278,15 @@ impl PartitionMap {
 
     /// Returns the owners to query for a read of `partition`, and the required quorum.
     pub fn read_sets(&self, partition: PartitionId, r: QuorumSpec) -> QuorumSets {
+        if let QuorumScope::Site(site) = r.scope {
+            return self.site_read_sets(partition, r, site);
+        }
         let owners = match self.layout.assignment(partition) {
             Some(Assignment::WriteBothReadOld { to, .. }) if planted!(ReadNewEarly) => to,
             _ => self.owner_sets(partition).0,
         };
         let current = self.replica_set(owners, r.resolve_for_read(owners.len(), self.replication_factor()));
-        QuorumSets { current, pending: None, zones: self.zone_requirement(r) }
+        QuorumSets { current, pending: None, zones: self.zone_requirement(r), site: None }
     }
 
     /// Returns one partition for each distinct set of read owners. Nodes that form a read quorum for each of these
@@ -285,7 +310,7 @@ impl PartitionMap {
     }
 
     /// Returns the nodes in `owners` that have not been removed from the cluster.
-    fn surviving<'a>(&'a self, owners: &'a [NodeId]) -> impl Iterator<Item = NodeId> + 'a {
+    pub(crate) fn surviving<'a>(&'a self, owners: &'a [NodeId]) -> impl Iterator<Item = NodeId> + 'a {
         owners.iter().copied().filter(|owner| !self.layout.is_removed(*owner))
     }
 
@@ -295,9 +320,13 @@ impl PartitionMap {
         (owners.len() / 2 + 1).min(self.surviving(owners).count()).max(1)
     }
 
-    /// Returns the number of owners (not fallbacks) that must respond to a read with the primary quorum `pr`,
+    /// Returns the number of owners (not fallbacks) that must respond to a read,
     /// adjusted for extra or removed owners.
-    pub fn read_primaries(&self, partition: PartitionId, pr: u8) -> u8 {
+    pub fn read_primaries(&self, partition: PartitionId, r: QuorumSpec) -> u8 {
+        if let QuorumScope::Site(site) = r.scope {
+            return self.site_share(partition, r.primaries, site).required[0];
+        }
+        let pr = self.cluster_primaries(r);
         let (set, _) = self.owner_sets(partition);
         let owners = set.len();
         let more = if pr == 0 { 0 } else { owners.saturating_sub(usize::from(self.replication_factor())) };
@@ -311,9 +340,12 @@ impl PartitionMap {
         current.contains(&node) && pending.is_none_or(|pending| pending.contains(&node))
     }
 
-    /// Returns the number of owners in each owner set that must acknowledge a write with the primary quorum
-    /// `pw`.
-    pub fn write_primaries(&self, partition: PartitionId, pw: u8) -> [u8; 2] {
+    /// Returns the number of owners in each owner set that must acknowledge a write.
+    pub fn write_primaries(&self, partition: PartitionId, w: QuorumSpec) -> [u8; 2] {
+        if let QuorumScope::Site(site) = w.scope {
+            return self.site_share(partition, w.primaries, site).required;
+        }
+        let pw = self.cluster_primaries(w);
         let (current, pending) = self.owner_sets(partition);
         let replicas = self.replication_factor();
         [current, pending.unwrap_or(current)].map(|owners| {
@@ -323,14 +355,32 @@ impl PartitionMap {
         })
     }
 
+    fn cluster_primaries(&self, spec: QuorumSpec) -> u8 {
+        let replicas = self.replication_factor();
+        spec.primaries.resolve(replicas, Quorum::Count(0)).unwrap_or(replicas)
+    }
+
     /// Returns the owners that receive a write to `partition`, and the required quorums. During a transfer,
     /// both old and new owners receive it.
     pub fn write_sets(&self, partition: PartitionId, w: QuorumSpec) -> QuorumSets {
         let (current, pending) = self.owner_sets(partition);
-        let set = |owners: &[NodeId]| {
-            self.replica_set(owners, w.resolve_for_write(owners.len(), self.replication_factor()))
+        let site = match w.scope {
+            QuorumScope::Cluster => None,
+            QuorumScope::Site(site) => Some(self.site_share(partition, w.quorum, site)),
+            QuorumScope::ClusterAndSite(site) => Some(SiteRequirement {
+                is_exclusive: false,
+                ..self.site_share(partition, Quorum::Majority, site)
+            }),
         };
-        QuorumSets { current: set(current), pending: pending.map(set), zones: self.zone_requirement(w) }
+        let set = |at: usize, owners: &[NodeId]| {
+            let required = match site.filter(|site| site.is_exclusive) {
+                Some(site) => site.required[at],
+                None => w.resolve_for_write(owners.len(), self.replication_factor()),
+            };
+            self.replica_set(owners, required)
+        };
+        let pending = pending.map(|pending| set(1, pending));
+        QuorumSets { current: set(0, current), pending, zones: self.zone_requirement(w), site }
     }
 
     /// Builds the requirement on how many zones the replicas of the quorum `spec` must span. The members'
@@ -346,7 +396,7 @@ impl PartitionMap {
         if requested <= 1 {
             return Ok(());
         }
-        let zones: BTreeSet<&str> = self.members().iter().map(|member| &*member.zone).collect();
+        let zones: BTreeSet<&str> = self.members().iter().map(Member::site_or_zone).collect();
         let zones = u8::try_from(zones.len()).unwrap_or(u8::MAX).min(self.layout.replication_factor());
         if requested > zones { Err(QuorumError::Zones { count: requested, zones }) } else { Ok(()) }
     }
@@ -390,13 +440,14 @@ mod tests {
     #[test]
     fn quorums_overlap_after_n_change_is_reverted() {
         let map = map_changing_n(5, 3);
-        let written = map.write_sets(P, QuorumSpec::new(Quorum::Count(2), Quorum::Default)).current.required;
+        let written =
+            map.write_sets(P, QuorumSpec::new(Quorum::Count(2), QuorumScope::Cluster)).current.required;
         let reverted = map
             .layout
             .apply(&map.layout.cancel_transfers().expect("a transfer is in progress"))
             .expect("delta applies");
         let reverted = PartitionMap::new(reverted, Partitioner::new([0; 32]));
-        let read = reverted.read_sets(P, QuorumSpec::new(Quorum::Default, Quorum::Majority)).current;
+        let read = reverted.read_sets(P, QuorumSpec::CLUSTER_MAJORITY).current;
         assert!(usize::from(read.required + written) > read.owners.len());
     }
 
@@ -407,12 +458,12 @@ mod tests {
             let map = map_changing_n(from, to);
             for r in 1..=to {
                 for w in to + 1 - r..=to {
-                    let required = |count| QuorumSpec::new(Quorum::Count(count), Quorum::Default);
+                    let required = |count| QuorumSpec::new(Quorum::Count(count), QuorumScope::Cluster);
                     let read = map.read_sets(P, required(r)).current;
                     let written = map.write_sets(P, required(w)).current;
                     let sum = usize::from(read.required) + usize::from(written.required);
                     assert!(sum > read.owners.len(), "N from {from} to {to}, R = {r}, W = {w}");
-                    let primaries = map.read_primaries(P, r);
+                    let primaries = map.read_primaries(P, required(r).with_primaries(Quorum::Count(r)));
                     let old_count = usize::from(from);
                     assert!(
                         usize::from(primaries) + usize::from(w.min(from)) > old_count,
@@ -420,7 +471,7 @@ mod tests {
                     );
                 }
             }
-            assert_eq!(map.read_primaries(P, 0), 0);
+            assert_eq!(map.read_primaries(P, QuorumSpec::CLUSTER_MAJORITY), 0);
         }
     }
 }

@@ -15,7 +15,8 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use gramme_api::{
-    ClientGet, ExportPage, ExportSources, GetResult, HashedKey, Job, LeafDigests, Response, ScanBound,
+    ClientGet, CoordinatorScope, ExportPage, ExportSources, GetResult, HashedKey, Job, LeafDigests, Response,
+    ScanBound,
 };
 use gramme_base::debug_panic;
 use gramme_object::{Key, MessageObject};
@@ -29,6 +30,7 @@ use gramme_wire::peer::{CompareRange, CompareRangeReply, DiskPressure, Leaves, L
 use crate::Coordinator;
 use crate::key_read::KeyReader;
 use crate::round::Round;
+use crate::site::RangeQuorum;
 use crate::table::Request;
 
 /// The maximum number of concurrent export requests.
@@ -196,7 +198,9 @@ impl Coordinator {
         let Some(export) = self.exports.get_mut(id) else { return debug_panic!("the export has ended") };
         let PendingExport { partition, kind, sources, .. } = export.state;
         let Stage::Collecting(round) = &mut export.state.stage else { return };
-        let quorum = local.cluster.map.quorum(partition);
+        let owners =
+            RangeQuorum::new(local, Quorum::Majority, CoordinatorScope::Site).owner_set(local, partition);
+        let quorum = local.cluster.map.quorum(partition).min(owners.required.into());
         if round.must_wait(local, sources, quorum) {
             return;
         }

@@ -48,19 +48,22 @@ pub(crate) fn max_fallbacks(cluster: &ClusterState, partition: PartitionId) -> u
 }
 
 /// Assigns the next live, unused fallback node to stand in for the owner at a replica position. Returns
-/// `None` if none is available.
+/// `None` if none is available. A request that is limited to a `site` uses only the members there.
 pub(crate) fn assign_fallback(
     local: &mut ShardContext<'_>,
     partition: PartitionId,
+    site: Option<NodeId>,
     request: &mut impl QuorumRequest,
     position: ReplicaPosition,
 ) -> Option<NodeId> {
     let cluster = local.cluster;
     let fallbacks = cluster.map.fallbacks(partition);
-    let mut unused = fallbacks
+    let layout = cluster.map.layout();
+    let in_scope = fallbacks
         .iter()
         .copied()
-        .filter(|&id| cluster.link(id).is_alive() && request.position_of(id).is_none());
+        .filter(|&id| site.is_none_or(|site| layout.site_of(site) == layout.site_of(id)));
+    let mut unused = in_scope.filter(|&id| cluster.link(id).is_alive() && request.position_of(id).is_none());
     let next = unused.clone().find(|&id| !cluster.peers.is_degraded(id)).or_else(|| unused.next())?;
     request.assign_fallback(position, next).then_some(next)
 }
@@ -70,6 +73,7 @@ pub(crate) fn assign_fallback(
 pub(crate) fn assign_fallbacks_for_unreachable(
     local: &mut ShardContext<'_>,
     partition: PartitionId,
+    site: Option<NodeId>,
     request: &mut impl QuorumRequest,
     own_position: Option<ReplicaPosition>,
 ) {
@@ -79,7 +83,7 @@ pub(crate) fn assign_fallbacks_for_unreachable(
     for owner in unresponsive {
         if let Some(position) = request.position_of(owner).filter(|position| Some(*position) != own_position)
         {
-            assign_fallback(local, partition, request, position);
+            assign_fallback(local, partition, site, request, position);
         }
     }
 }

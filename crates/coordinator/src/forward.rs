@@ -32,7 +32,7 @@ use gramme_api::HashedKey;
 use gramme_base::{Backoff, ClusterVersion, debug_panic, planted};
 use gramme_cluster::{ClusterState, Path};
 use gramme_object::{Key, Timestamp};
-use gramme_quorum::{Interruption, PutError, QuorumNotMet, ReplicaError, ReplicaPosition, RetryClass};
+use gramme_quorum::{Interruption, PutError, QuorumNotMet, ReplicaError, RetryClass};
 use gramme_ring::NodeId;
 use gramme_shard::{Ineligible, ShardContext, request_header};
 use gramme_step::{Instant, RequestId, ShardEvent, StepContext, Timer};
@@ -493,7 +493,8 @@ impl Coordinator {
         let is_fallback = is_sloppy(local.cluster, put) && local.is_fallback(hashed_key.partition);
         // As with owners, a recovering node does not coordinate, because it may lack versions that it wrote.
         let is_recovered = local.store.check_eligible(hashed_key.partition) != Err(Ineligible::Recovering);
-        let hint_key = local.cluster.map.hint_key(hashed_key, ReplicaPosition::default());
+        let position = local.cluster.map.coordinating_position(hashed_key.partition, local.cx.local_id());
+        let hint_key = local.cluster.map.hint_key(hashed_key, position);
         let bytes = put.mutation.size() as u64;
         let has_capacity = hint_key.is_some_and(|hint_key| local.admit_hint(&hint_key, bytes).is_ok());
         allows_fallback

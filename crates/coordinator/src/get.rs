@@ -13,7 +13,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use gramme_api::{BucketProperties, ClientGet, CommandOrdering, GetResult, HashedKey, Response};
 use gramme_base::{Backoff, debug_panic, planted};
-use gramme_cluster::{ClusterState, QuorumSpec};
+use gramme_cluster::{ClusterState, QuorumScope, QuorumSpec};
 use gramme_object::{Excerpt, Key, MessageObject, Object, OutgoingObject, Projection, ReadObject, limits};
 use gramme_quorum::{
     DotQuery, GetAction, GetError, GetFsm, GetOptions, GetReply, ReplicaError, ReplicaSet, ReplyExtras,
@@ -34,7 +34,7 @@ use crate::range::{RangeEvent, ReplicaRows, rows_bytes};
 use crate::read_order::ReadOrder;
 use crate::read_router::ReadRoute;
 use crate::silence::AwaitedPeers;
-use crate::site::{is_usable_at_site, needs_site_owner, site_wait_end};
+use crate::site::{Extent, KeyQuorum, is_usable_at_site, needs_zone_owner, site_wait_end};
 use crate::table::{Entry, Request};
 
 /// The time to live of a read repair message, in microseconds.
@@ -106,12 +106,10 @@ pub(crate) struct CheckedGet {
     pub(crate) prefers_any_replica: bool,
     pub(crate) order: ReadOrder,
     pub(crate) needs_context: bool,
-    r: QuorumSpec,
-    pr: u8,
+    pub(crate) quorum: KeyQuorum,
     zones: u8,
-    sloppy: bool,
     read_all: bool,
-    needs_site_owner: bool,
+    needs_zone_owner: bool,
     session: Context,
 }
 
@@ -128,8 +126,8 @@ impl CheckedGet {
         }
         let map = &cluster.map;
         let partition = self.hashed_key.partition;
-        let ReplicaSet { owners, required } = map.read_sets(partition, self.r).current;
-        let primaries = if self.pr == 0 { 0 } else { map.read_primaries(partition, self.pr) };
+        let ReplicaSet { owners, required } = map.read_sets(partition, self.quorum.spec).current;
+        let primaries = map.read_primaries(partition, self.quorum.spec);
         Some(ReplicaSet { owners, required: required.max(primaries) })
     }
 }
@@ -159,21 +157,19 @@ pub(crate) struct PendingGet {
     allow_mult: bool,
     /// The versions that the client's session has already read or written.
     session: Context,
-    r: QuorumSpec,
-    pr: u8,
-    sloppy: bool,
+    quorum: KeyQuorum,
     /// Whether the get must not miss a write that a quorum of owners has, while they are reachable.
     prefers_owners: bool,
     /// Whether the get must query all replicas from the start.
     read_all: bool,
-    /// The time until which the get waits for an owner at this site, if it [needs one](needs_site_owner).
+    /// The time until which the get waits for an owner at this site, if it [needs one](crate::site).
     site_wait_end: Option<Instant>,
     route: ReadRoute,
     order: ReadOrder,
     /// The parameters with which an ordered get starts again after a barrier.
     parameters: Option<Box<CheckedGet>>,
     unchanged: Option<Unchanged>,
-    /// Whether the get has also queried the fallback nodes that may hold hints.
+    /// Whether the get has also queried the owners at other sites, and the fallback nodes that may hold hints.
     includes_fallbacks: bool,
     /// The backoff before the get is retried to meet its session guarantee, in microseconds.
     backoff_us: Backoff<u64>,
@@ -260,7 +256,7 @@ impl Entry<PendingGet> {
     /// Discards all replies so that the get can be sent again.
     fn restart(&mut self, cluster: &ClusterState) {
         let projection = self.fsm.projection().cloned();
-        self.fsm = new_get_fsm(cluster, self.hashed_key.partition, self.r, self.pr);
+        self.fsm = new_get_fsm(cluster, self.hashed_key.partition, self.quorum.spec);
         self.fsm.set_projection(projection);
         self.includes_fallbacks = false;
         self.read_all = true;
@@ -406,15 +402,15 @@ impl Coordinator {
             projection,
             deadline,
             allow_mult,
-            r,
-            pr,
-            sloppy,
+            mut quorum,
             read_all,
-            needs_site_owner,
+            needs_zone_owner,
             session,
             ..
         } = get;
-        let mut fsm = new_get_fsm(local.cluster, hashed_key.partition, r, pr);
+        // The get may have waited for a barrier.
+        quorum.choose(local, &hashed_key);
+        let mut fsm = new_get_fsm(local.cluster, hashed_key.partition, quorum.spec);
         fsm.set_projection(projection);
         let includes_fallbacks = false;
         let backoff_us = SESSION_BACKOFF_US;
@@ -423,13 +419,11 @@ impl Coordinator {
             hashed_key,
             allow_mult,
             session,
-            r,
-            pr,
-            sloppy,
+            quorum,
             prefers_owners,
             // These requesters have already found that the replicas disagree.
             read_all: read_all || matches!(requester, GetRequester::Item(_) | GetRequester::Listing(_)),
-            site_wait_end: (needs_site_owner && parameters.is_none())
+            site_wait_end: (needs_zone_owner && parameters.is_none())
                 .then(|| site_wait_end(local.cx.now.monotonic, deadline)),
             route: ReadRoute::default(),
             order,
@@ -451,18 +445,30 @@ impl Coordinator {
         let Some(get) = self.gets.get_mut(id) else { return debug_panic!("the get has ended") };
         debug_assert!(!get.fsm.has_responded(), "a get that has responded starts no reads");
         get.state.fsm.require_session(get.state.session.clone());
-        if get.sloppy {
-            get.state.fsm.allow_fallbacks(max_fallbacks(local.cluster, get.state.hashed_key.partition));
-            assign_fallbacks_for_unreachable(local, get.hashed_key.partition, &mut get.fsm, None);
+        let partition = get.hashed_key.partition;
+        if get.quorum.is_sloppy {
+            get.state.fsm.allow_fallbacks(max_fallbacks(local.cluster, partition));
+            assign_fallbacks_for_unreachable(local, partition, get.quorum.site(), &mut get.fsm, None);
+        }
+        if get.quorum.may_change() {
+            self.site_timer.set(local.cx);
         }
         if get.prefers_owners {
             get.fsm.prefer_owners();
         }
-        let partition = get.hashed_key.partition;
+        if get.quorum.is_foreign(local.cluster)
+            && get.site_wait_end.is_none()
+            && get.order.coordinator().is_none()
+        {
+            get.site_wait_end = Some(site_wait_end(local.cx.now.monotonic, get.deadline()));
+        }
+        let mut awaited = Vec::new();
         if let Some(end) = get.site_wait_end {
             self.read_router.set_timer(local.cx, end);
-            let owners = local.cluster.map.read_owners(partition);
-            get.fsm.await_one_of(owners.filter(|owner| is_usable_at_site(local, *owner)).collect());
+            awaited.extend(
+                local.cluster.map.read_owners(partition).filter(|owner| is_usable_at_site(local, *owner)),
+            );
+            get.fsm.await_one_of(awaited.clone());
         }
         let read_all = get.read_all;
         let deadline = get.deadline();
@@ -473,6 +479,9 @@ impl Coordinator {
             return self.restart_after_barrier(local, id);
         };
         get.route = route;
+        for owner in awaited {
+            get.fsm.add_observer(owner);
+        }
         for to in get.fsm.participants() {
             send_first_read(local, id, get, to);
         }
@@ -608,10 +617,13 @@ impl Coordinator {
             return self.finish_get(local, id);
         }
         let mut observers = Vec::new();
-        if get.sloppy && !std::mem::replace(&mut get.includes_fallbacks, true) {
-            let all = local.cluster.map.fallbacks(get.hashed_key.partition);
+        if !std::mem::replace(&mut get.includes_fallbacks, true) {
+            let partition = get.hashed_key.partition;
             let is_alive = |node: &NodeId| local.cluster.link(*node).is_alive();
-            let candidates = all.iter().copied().filter(is_alive).take(MAX_OBSERVERS);
+            let fallbacks = if get.quorum.is_sloppy { local.cluster.map.fallbacks(partition) } else { &[] };
+            // The session may come from another site.
+            let owners = local.cluster.map.read_owners(partition).filter(is_alive);
+            let candidates = owners.chain(fallbacks.iter().copied().filter(is_alive).take(MAX_OBSERVERS));
             observers.extend(candidates.filter(|&node| get.fsm.add_observer(node)));
         }
         if observers.is_empty() {
@@ -640,16 +652,33 @@ impl Coordinator {
     /// ignored.
     pub(crate) fn on_get_layout(&mut self, local: &mut ShardContext<'_>, changed: &[PartitionId]) {
         let is_changed = |get: &PendingGet| changed.binary_search(&get.hashed_key.partition).is_ok();
-        for old in self.gets.ids_where(is_changed) {
-            self.queries.retain(|_, pending| pending.get != old);
-            let Some(mut get) = self.gets.remove(local.cx, old) else { continue };
-            if get.fsm.has_responded() {
-                continue;
+        for id in self.gets.ids_where(is_changed) {
+            self.restart_get(local, id);
+        }
+    }
+
+    /// Starts a get again under a new request ID, or ends it if it has responded.
+    fn restart_get(&mut self, local: &mut ShardContext<'_>, old: RequestId) {
+        self.queries.retain(|_, pending| pending.get != old);
+        let Some(mut get) = self.gets.remove(local.cx, old).filter(|get| !get.fsm.has_responded()) else {
+            return;
+        };
+        local.cx.stats.gets_restarted += 1;
+        get.state.quorum.choose(local, &get.state.hashed_key);
+        get.restart(local.cluster);
+        let id = self.gets.reinsert(local.cx, get).id();
+        self.send_reads(local, id);
+    }
+
+    /// Restarts the gets whose quorum at a site has changed.
+    pub(crate) fn check_sites_of_gets(&mut self, local: &mut ShardContext<'_>) {
+        for id in self.gets.ids_where(|get| get.quorum.may_change() && !get.fsm.has_responded()) {
+            let Some(Entry { state: get, .. }) = self.gets.get_mut(id) else { continue };
+            self.site_timer.set(local.cx);
+            if get.quorum.must_restart(local, &get.hashed_key, get.fsm.failed_owners(), get.fsm.is_stalled())
+            {
+                self.restart_get(local, id);
             }
-            local.cx.stats.gets_restarted += 1;
-            get.restart(local.cluster);
-            let id = self.gets.reinsert(local.cx, get).id();
-            self.send_reads(local, id);
         }
     }
 
@@ -677,7 +706,8 @@ impl Coordinator {
         while let Some(get) = self.gets.get_mut(id).filter(|get| !get.fsm.has_responded())
             && let Some(position) = get.fsm.next_unfilled()
         {
-            match assign_fallback(local, get.hashed_key.partition, &mut get.fsm, position) {
+            match assign_fallback(local, get.hashed_key.partition, get.quorum.site(), &mut get.fsm, position)
+            {
                 Some(to) => self.read_from(local, id, to),
                 None => return self.update_get(local, id, GetFsm::on_no_fallback),
             }
@@ -693,7 +723,7 @@ impl Coordinator {
             let Some(get) = self.gets.get_mut(id) else { continue };
             let position = get.fsm.position_of(node);
             let to = position.and_then(|position| {
-                assign_fallback(local, get.hashed_key.partition, &mut get.fsm, position)
+                assign_fallback(local, get.hashed_key.partition, get.quorum.site(), &mut get.fsm, position)
             });
             if let Some(to) = to {
                 self.read_from(local, id, to);
@@ -740,41 +770,50 @@ impl Coordinator {
 
     fn check_get(
         &self,
-        ShardContext { cx, cluster, .. }: &mut ShardContext<'_>,
+        local: &mut ShardContext<'_>,
         key: Key,
         options: &GetOptions,
         is_admitted: bool,
     ) -> Result<CheckedGet, GetError> {
+        let cluster = local.cluster;
         let Some(properties) = cluster.properties(&key) else {
             return Err(GetError::UnknownType(key.bucket_type().to_owned()));
         };
-        let BucketProperties { r, pr, allow_mult, sloppy, read_all, ordering, .. } = properties;
+        let BucketProperties { r, pr, allow_mult, sloppy, read_all, ordering, coordinator, .. } = properties;
         let replies = options.r.resolve_positive(cluster.map.replication_factor(), r)?;
         cluster.map.check_zones(options.zones)?;
-        let r = QuorumSpec::new(options.r, r).with_zones(options.zones);
-        let pr = options.pr.resolve(cluster.map.replication_factor(), pr)?;
-        if !is_admitted && self.is_overloaded(cx) {
-            cx.stats.requests_overloaded += 1;
+        options.pr.resolve(cluster.map.replication_factor(), pr)?;
+        if !is_admitted && self.is_overloaded(local.cx) {
+            local.cx.stats.requests_overloaded += 1;
             return Err(GetError::Overloaded);
         }
+        let spec = QuorumSpec::new(options.r.or(r), QuorumScope::Cluster)
+            .with_primaries(options.pr.or(pr))
+            .with_zones(options.zones);
         // As a fallback, this node would count its own hints.
-        let sloppy = options.sloppy.unwrap_or(sloppy) && cluster.may_serve(&key);
+        let is_sloppy = options.sloppy.unwrap_or(sloppy) && cluster.may_serve(&key);
+        let session = session_context(local.cx, &key, &options.session)?;
+        let hashed_key = cluster.map.hash_key(key);
         Ok(CheckedGet {
-            session: session_context(cx, &key, &options.session)?,
-            hashed_key: cluster.map.hash_key(key),
+            session,
+            quorum: KeyQuorum::new(
+                local,
+                &hashed_key,
+                spec,
+                is_sloppy,
+                Extent::of_read(local, coordinator, spec),
+            ),
+            hashed_key,
             projection: None,
-            deadline: cx.deadline_after(options.timeout_ms),
+            deadline: local.cx.deadline_after(options.timeout_ms),
             allow_mult,
             ordering,
             prefers_any_replica: replies == 1 && cluster.map.replication_factor() > 1,
             order: ReadOrder::Unordered,
             needs_context: true,
-            r,
-            pr,
             zones: options.zones,
-            sloppy,
             read_all,
-            needs_site_owner: needs_site_owner(&properties, options.r, cluster.map.replication_factor()),
+            needs_zone_owner: needs_zone_owner(cluster, &properties, options.r),
         })
     }
 
@@ -843,8 +882,9 @@ impl Coordinator {
             GetRequester::CompleteRead(_) | GetRequester::Listing(_) => false,
         };
         let partition = get.hashed_key.partition;
-        let sets = local.cluster.map.read_sets(partition, get.r);
-        let required = sets.current.required.max(sets.zones.required).max(get.pr);
+        let sets = local.cluster.map.read_sets(partition, get.quorum.spec);
+        let primaries = local.cluster.map.read_primaries(partition, get.quorum.spec);
+        let required = sets.current.required.max(sets.zones.required).max(primaries);
         is_allowed && required == 1 && local.serves_provisionally(partition, &get.hashed_key.key)
     }
 
@@ -1148,7 +1188,6 @@ fn send_read(
     cx.send(to, id, ttl, PeerMessage::Read(read));
 }
 
-/// Creates the state machine for a get that requires R replies, `pr` of them from owners.
-fn new_get_fsm(cluster: &ClusterState, partition: PartitionId, r: QuorumSpec, pr: u8) -> GetFsm {
-    GetFsm::new(&cluster.map.read_sets(partition, r), cluster.map.read_primaries(partition, pr))
+fn new_get_fsm(cluster: &ClusterState, partition: PartitionId, r: QuorumSpec) -> GetFsm {
+    GetFsm::new(&cluster.map.read_sets(partition, r), cluster.map.read_primaries(partition, r))
 }

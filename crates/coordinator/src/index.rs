@@ -16,10 +16,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 use gramme_api::{ClientGet, GetResult, IndexItem, IndexResult, Response, shard_of};
 use gramme_base::{debug_panic, planted};
-use gramme_cluster::{ClusterState, QuorumSpec};
 use gramme_index::{Condition, Index, Query, QueryError, RowRange, Term};
 use gramme_object::Key;
-use gramme_quorum::{GetError, GetOptions, Quorum, QuorumNotMet, ReplicaError, ReplicaSet};
+use gramme_quorum::{GetError, GetOptions, QuorumNotMet, ReplicaError, ReplicaSet};
 use gramme_ring::{KeyHash, NodeId};
 use gramme_shard::{ShardContext, to_replica_error};
 use gramme_step::{Candidate, ClientRequestId, Input, Instant, RequestId, StepContext, Timer, Verdict};
@@ -28,9 +27,9 @@ use gramme_wire::peer::{ReplicaStatus, ScanIndex, ScanIndexReply};
 
 use crate::Coordinator;
 use crate::key_read::KeyReader;
-use crate::list::bucket_read_quorum;
+use crate::list::BucketReads;
 use crate::round::Round;
-use crate::site::{is_usable_at_site, needs_site_owner, site_wait_end};
+use crate::site::{RangeQuorum, is_usable_at_site, needs_zone_owner, site_wait_end};
 use crate::table::Request;
 
 /// The maximum number of candidates of one query that are being read, or wait for an earlier one.
@@ -52,8 +51,8 @@ pub(crate) struct PendingPage {
     index: Arc<Index>,
     /// The query's conditions, which its candidates share.
     conditions: Arc<[Condition]>,
-    r: Quorum,
-    /// The time until which rounds wait for an owner at this site, if they [need one](needs_site_owner).
+    quorum: RangeQuorum,
+    /// The time until which rounds wait for an owner at this site, if they [need one](crate::site).
     site_wait_end: Option<Instant>,
     /// The hash of the key group, if the index is per group.
     group: Option<KeyHash>,
@@ -102,14 +101,16 @@ struct CandidateRow {
 
 impl PendingPage {
     fn new(
-        cluster: &ClusterState,
+        local: &ShardContext<'_>,
         request_id: ClientRequestId,
         query: Query,
         site_wait_end: Instant,
     ) -> Result<Self, GetError> {
+        let cluster = local.cluster;
         let name = &query.index;
-        let r = bucket_read_quorum(cluster, &name.bucket_type, Some(&name.bucket));
-        let r = r.ok_or_else(|| GetError::UnknownType(name.bucket_type.clone()))?;
+        let reads = BucketReads::of(cluster, local.cx.local_id(), &name.bucket_type, Some(&name.bucket));
+        let BucketReads { r, coordinator } =
+            reads.ok_or_else(|| GetError::UnknownType(name.bucket_type.clone()))?;
         let index =
             cluster.buckets.index(name).cloned().ok_or_else(|| match cluster.buckets.has_records() {
                 true => GetError::UnknownIndex(name.name.clone()),
@@ -120,15 +121,13 @@ impl PendingPage {
             error => GetError::InvalidQuery(error.to_string()),
         })?;
         let group = query.group.as_ref().and_then(|group| name.key(group).ok());
-        let replicas = cluster.map.replication_factor();
         let properties = cluster.buckets.get(&name.bucket_type, &name.bucket);
-        let needs_site_owner =
-            properties.is_some_and(|properties| needs_site_owner(&properties, r, replicas));
+        let needs_site_owner = properties.is_some_and(|properties| needs_zone_owner(cluster, &properties, r));
         Ok(Self {
             request_id,
             index,
             conditions: query.conditions.as_slice().into(),
-            r,
+            quorum: RangeQuorum::new(local, r, coordinator),
             site_wait_end: needs_site_owner.then_some(site_wait_end),
             group: group.map(|group| cluster.map.hash_key(group).hash),
             range,
@@ -143,13 +142,14 @@ impl PendingPage {
     }
 
     /// Returns owner set number `at` among those that must each have a quorum, or `None` if there are no more.
-    fn owner_set(&self, cluster: &ClusterState, at: usize) -> Option<ReplicaSet> {
+    fn owner_set(&self, local: &ShardContext<'_>, at: usize) -> Option<ReplicaSet> {
+        let cluster = local.cluster;
         let partition = match self.group {
             Some(hash) => (at == 0).then(|| cluster.map.layout().partition_of(hash)),
             None => cluster.map.representative_partitions().get(at).copied(),
         };
         let partition = partition.filter(|_| at == 0 || !planted!(IndexOneOwnerSet))?;
-        let owners = cluster.map.read_sets(partition, QuorumSpec::new(self.r, Quorum::Majority)).current;
+        let owners = self.quorum.owner_set(local, partition);
         Some(if planted!(IndexOneOwner) { ReplicaSet { required: 1, ..owners } } else { owners })
     }
 
@@ -162,15 +162,19 @@ impl PendingPage {
     }
 
     /// Starts a round, and returns the nodes to ask and the request.
-    fn start_round(&mut self, cluster: &ClusterState, timeout_ms: u32) -> (Vec<NodeId>, ScanIndex) {
+    fn start_round(&mut self, local: &ShardContext<'_>, timeout_ms: u32) -> (Vec<NodeId>, ScanIndex) {
+        let cluster = local.cluster;
+        self.quorum = self.quorum.chosen(local);
         let nodes: Vec<NodeId> = match self.group {
-            Some(_) => self.owner_set(cluster, 0).map(|set| set.owners).unwrap_or_default(),
-            None => cluster.map.members().iter().map(|member| member.id).collect(),
+            Some(_) => self.owner_set(local, 0).map(|set| set.owners).unwrap_or_default(),
+            None => self.quorum.members(cluster),
         };
         // Surplus rows are often adjacent, so a page that has met some asks for more.
         let wanted = self.missing_items() + self.rejected as usize;
         // A node has about N / M of the rows. Twice that rarely leaves the round short.
-        let share = 2 * wanted * usize::from(cluster.map.replication_factor()) / nodes.len().max(1) + 8;
+        let share = 2 * wanted * usize::from(cluster.map.local_replicas(local.cx.local_id()))
+            / nodes.len().max(1)
+            + 8;
         self.stage = Stage::Collecting { round: Round::new(&nodes), checked: 0 };
         let request = ScanIndex {
             layout: cluster.map.layout().id(),
@@ -184,13 +188,13 @@ impl PendingPage {
     }
 
     /// Moves on to the candidates if every partition has a quorum. Returns `false` if the round must wait for more replies.
-    fn try_end_round(&mut self, local: &ShardContext<'_>) -> Result<bool, GetError> {
+    fn try_end_round(&mut self, local: &ShardContext<'_>) -> Result<bool, QuorumNotMet> {
         let cluster = local.cluster;
         while let Stage::Collecting { round, checked } = &self.stage
-            && let Some(owners) = self.owner_set(cluster, *checked)
+            && let Some(owners) = self.owner_set(local, *checked)
         {
             let at_site = owners.owners.iter().copied().filter(|owner| is_usable_at_site(local, *owner));
-            if !round.has_quorum(&owners, |_| None).map_err(unavailable)?
+            if !round.has_quorum(&owners, |_| None)?
                 || self.site_wait_end.is_some() && round.awaits_first_of(at_site)
             {
                 return Ok(false);
@@ -292,7 +296,7 @@ impl Coordinator {
     ) {
         let deadline = local.cx.deadline_after(query.timeout_ms);
         let site_wait_end = site_wait_end(local.cx.now.monotonic, deadline);
-        let response = match PendingPage::new(local.cluster, request_id, query, site_wait_end) {
+        let response = match PendingPage::new(local, request_id, query, site_wait_end) {
             Ok(_) if self.is_overloaded(local.cx) => {
                 local.cx.stats.requests_overloaded += 1;
                 Err(GetError::Overloaded)
@@ -314,7 +318,10 @@ impl Coordinator {
     fn start_round(&mut self, local: &mut ShardContext<'_>, id: RequestId) {
         let Some(page) = self.index_queries.renumber(local.cx, id) else { return };
         let timeout_ms = page.remaining_ms(local.cx);
-        let (nodes, request) = page.start_round(local.cluster, timeout_ms);
+        let (nodes, request) = page.start_round(local, timeout_ms);
+        if page.quorum.may_change() {
+            self.site_timer.set(local.cx);
+        }
         for node in nodes {
             local.cx.send(
                 node,
@@ -329,6 +336,21 @@ impl Coordinator {
     pub(crate) fn restart_index_rounds(&mut self, local: &mut ShardContext<'_>) {
         for id in self.index_queries.ids_where(|page| matches!(page.stage, Stage::Collecting { .. })) {
             self.start_round(local, id);
+        }
+    }
+
+    /// Restarts the rounds whose site has changed, and lets the others do without the owners that have been excused.
+    pub(crate) fn check_sites_of_rounds(&mut self, local: &mut ShardContext<'_>) {
+        let is_affected =
+            |page: &PendingPage| page.quorum.may_change() && matches!(page.stage, Stage::Collecting { .. });
+        for id in self.index_queries.ids_where(is_affected) {
+            let Some(page) = self.index_queries.get_mut(id) else { continue };
+            self.site_timer.set(local.cx);
+            match page.try_end_round(local) {
+                Ok(true) => self.advance_index_query(local, id),
+                waiting if page.quorum.must_restart(local, waiting.is_err()) => self.start_round(local, id),
+                _ => {}
+            }
         }
     }
 
@@ -392,7 +414,8 @@ impl Coordinator {
         match page.try_end_round(local) {
             Ok(true) => {}
             Ok(false) => return,
-            Err(error) => return self.complete_index_query(local.cx, id, Err(error)),
+            Err(not_met) if page.quorum.may_stall(&not_met) && page.remaining_us(local.cx) > 0 => return,
+            Err(not_met) => return self.complete_index_query(local.cx, id, Err(unavailable(not_met))),
         }
         let remaining_ms = page.remaining_ms(local.cx);
         if let Some(end) = page.decide(remaining_ms) {
@@ -406,7 +429,7 @@ impl Coordinator {
             index,
             conditions,
             query,
-            r,
+            quorum: RangeQuorum { r, .. },
             ..
         } = &mut page.state
         else {

@@ -47,12 +47,13 @@ use crate::put::{CompleteReads, PendingPut, PutEvent, PutQueues, ScriptLocks};
 use crate::range::PendingRange;
 use crate::read_router::ReadRouter;
 use crate::silence::Silence;
+use crate::site::SiteTimer;
 use crate::strict::{ProposalEvent, Proposals};
 use crate::table::RequestTable;
 use crate::watch::Watches;
 
 pub use export::{ClientExport, ExportKind, hash_range_in};
-pub use list::bucket_read_quorum;
+pub use list::BucketReads;
 pub use memory::InFlightMemory;
 pub use route::coordinator_shares;
 
@@ -125,6 +126,7 @@ pub struct Coordinator {
     /// The puts that were sent to a silent node before they were repeated, each with that node.
     repeated_puts: BTreeMap<PutId, NodeId>,
     silence: Silence,
+    site_timer: SiteTimer,
     lock_sets: LockSets,
     gates: Gates,
     /// The puts that must end before this node lowers a claim. See [`Self::is_drained`].

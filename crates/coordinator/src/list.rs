@@ -2,7 +2,7 @@
 //!
 //! One replica is not enough: it may lack acknowledged writes, and a flush would then report success without
 //! deleting them. One quorum read per partition is too expensive, because a listing would take a thousand round
-//! trips even if the cluster is empty. A page is therefore one request to each member, for all hashes from the
+//! trips even if the cluster is empty. A page is therefore one request to each member of its site, for all hashes from the
 //! cursor to the end of this shard. Each member reports the rows of its partitions until it reaches the row
 //! limit (`shard/src/list.rs`). The page ends where the shortest reply ends, and is complete once every
 //! partition in it has replies from R quorum-eligible owners.
@@ -17,9 +17,11 @@
 //!
 //! Fallbacks never count, because they cannot tell which keys they lack. R is at least a majority.
 
-use gramme_api::{BucketProperties, ClientListKeys, Cursor, HashedKey, KeysPage, Response, ScanBound};
+use gramme_api::{
+    BucketProperties, ClientListKeys, CoordinatorScope, Cursor, HashedKey, KeysPage, Response, ScanBound,
+};
 use gramme_base::{ClusterVersion, debug_panic, planted};
-use gramme_cluster::{ClusterState, QuorumSpec};
+use gramme_cluster::ClusterState;
 use gramme_object::Key;
 use gramme_quorum::{GetError, GetOptions, Quorum, QuorumNotMet, ReplicaError, ReplicaSet};
 use gramme_ring::{KeyHash, NodeId, PartitionId};
@@ -31,6 +33,7 @@ use gramme_wire::peer::{ListKeys, ListKeysReply, ListStep, ListedRow, ReplicaSta
 use crate::Coordinator;
 use crate::get::GetRequester;
 use crate::round::Round;
+use crate::site::RangeQuorum;
 use crate::table::Request;
 
 /// The maximum number of keys in one page of a listing that are read individually, which bounds the page's
@@ -46,7 +49,7 @@ const DRAFT_TIMEOUT_US: u64 = 100_000;
 pub(crate) struct PendingList {
     request_id: ClientRequestId,
     request: ClientListKeys,
-    r: Quorum,
+    quorum: RangeQuorum,
     /// The end of the page, up to which all successful replies are complete.
     through: ScanBound,
     /// The keys that are known to have a value.
@@ -62,8 +65,9 @@ enum Stage {
         /// The rows of the draft.
         drafted: Vec<ListedRow>,
         round: Round<ListKeysReply>,
-        /// The first partition of the page that is not known to have a quorum.
-        unchecked: PartitionId,
+        first: PartitionId,
+        /// The owners that form the quorums of the partitions from `first` on, as far as they are known to have one.
+        checked: Vec<ReplicaSet>,
     },
     Reading {
         /// The keys on which the replicas disagree, and whose gets have not started.
@@ -86,22 +90,23 @@ impl PendingList {
     }
 
     /// Returns `true` if every partition of the page has a quorum, or an error if one can no longer reach it.
-    fn has_quorums(&mut self, cluster: &ClusterState) -> Result<bool, QuorumNotMet> {
-        let Stage::Collecting { round, unchecked, .. } = &mut self.stage else { return Ok(true) };
-        let last = cluster.map.layout().partition_of(KeyHash(self.through.hash));
-        while unchecked.prefix <= last.prefix {
-            let owners = owner_set(cluster, *unchecked, self.r);
-            if !round.has_quorum(&owners, |reply| failure_in(reply, *unchecked))? {
+    fn has_quorums(&mut self, local: &ShardContext<'_>) -> Result<bool, QuorumNotMet> {
+        let Stage::Collecting { round, first, checked, .. } = &mut self.stage else { return Ok(true) };
+        let last = local.cluster.map.layout().partition_of(KeyHash(self.through.hash));
+        for prefix in first.prefix + checked.len() as u32..=last.prefix {
+            let partition = PartitionId { prefix, ..*first };
+            let owners = owner_set(local, partition, self.quorum);
+            if !round.has_quorum(&owners, |reply| failure_in(reply, partition))? {
                 return Ok(false);
             }
-            unchecked.prefix += 1;
+            checked.push(owners);
         }
         Ok(true)
     }
 
     /// Ends the round: compares the rows of each partition's quorum, and sorts their keys into `keys` and `divergent`.
     fn compare(&mut self, cluster: &ClusterState) {
-        let Stage::Collecting { drafted, round, .. } = &self.stage else {
+        let Stage::Collecting { drafted, round, first: start, checked } = &self.stage else {
             return debug_panic!("the round has ended");
         };
         let mut divergent = Vec::new();
@@ -113,8 +118,12 @@ impl PendingList {
         rows.retain(|(hashed_key, ..)| self.through.covers(hashed_key));
         rows.sort_by(|one, other| one.0.cmp(&other.0));
         'page: for rows in rows.chunk_by(|one, other| one.0.partition == other.0.partition) {
-            let quorum =
-                quorum_sources(round, owner_set(cluster, rows[0].0.partition, self.r), rows[0].0.partition);
+            let partition = rows[0].0.partition;
+            // Only a faulty member lists a key from before the page.
+            let Some(owners) = checked.get(partition.prefix.wrapping_sub(start.prefix) as usize) else {
+                continue;
+            };
+            let quorum = quorum_sources(round, owners, partition);
             for rows in rows.chunk_by(|one, other| one.0 == other.0) {
                 let counted =
                     || rows.iter().filter(|(_, source, _)| quorum.contains(source)).map(|(.., row)| *row);
@@ -144,14 +153,14 @@ enum Source {
 }
 
 /// Returns the distinct lists that have the rows of a quorum of `partition`. Prefers the owners that confirm the draft.
-fn quorum_sources(round: &Round<ListKeysReply>, set: ReplicaSet, partition: PartitionId) -> Vec<Source> {
+fn quorum_sources(round: &Round<ListKeysReply>, set: &ReplicaSet, partition: PartitionId) -> Vec<Source> {
     let source_of = |owner: NodeId| {
         let reply = round.replies().get(&owner).filter(|reply| failure_in(reply, partition).is_none())?;
         let is_confirmed =
             reply.roots.binary_search_by_key(&partition.prefix, |(other, _)| other.prefix).is_ok();
         Some(if is_confirmed { Source::Draft } else { Source::Owner(owner) })
     };
-    let mut sources: Vec<Source> = set.owners.into_iter().filter_map(source_of).collect();
+    let mut sources: Vec<Source> = set.owners.iter().copied().filter_map(source_of).collect();
     sources.sort_by_key(|source| *source != Source::Draft);
     sources.truncate(set.required.into());
     sources.dedup();
@@ -159,7 +168,7 @@ fn quorum_sources(round: &Round<ListKeysReply>, set: ReplicaSet, partition: Part
 }
 
 /// Returns the owner of `partition` that should write a draft, if one is likely to do so quickly.
-fn draft_source(local: &ShardContext<'_>, partition: PartitionId, r: Quorum) -> Option<NodeId> {
+fn draft_source(local: &ShardContext<'_>, partition: PartitionId, quorum: RangeQuorum) -> Option<NodeId> {
     let ShardContext { cx, cluster, store } = local;
     let is_suitable = |owner: &NodeId| {
         let link = cluster.link(*owner);
@@ -172,7 +181,7 @@ fn draft_source(local: &ShardContext<'_>, partition: PartitionId, r: Quorum) -> 
             }
         }
     };
-    owner_set(cluster, partition, r)
+    owner_set(local, partition, quorum)
         .owners
         .into_iter()
         .filter(is_suitable)
@@ -204,8 +213,8 @@ fn size_of_rows(rows: &[ListedRow]) -> usize {
     rows.iter().map(|row| size_of::<ListedRow>() + row.key.as_bytes().len()).sum()
 }
 
-fn owner_set(cluster: &ClusterState, partition: PartitionId, r: Quorum) -> ReplicaSet {
-    let owners = cluster.map.read_sets(partition, QuorumSpec::new(r, Quorum::Majority)).current;
+fn owner_set(local: &ShardContext<'_>, partition: PartitionId, quorum: RangeQuorum) -> ReplicaSet {
+    let owners = quorum.owner_set(local, partition);
     if planted!(ListFromOneOwner) { ReplicaSet { required: 1, ..owners } } else { owners }
 }
 
@@ -215,23 +224,49 @@ fn failure_in(reply: &ListKeysReply, partition: PartitionId) -> Option<ReplicaEr
     to_replica_error(reply.unavailable[at].1)
 }
 
-/// Returns the largest R or PR of the bucket, or of all buckets of the type.
-///
-/// Returns `None` if the bucket type does not exist.
-pub fn bucket_read_quorum(
-    cluster: &ClusterState,
-    bucket_type: &str,
-    bucket: Option<&[u8]>,
-) -> Option<Quorum> {
-    let replicas = cluster.map.replication_factor();
-    let count = |quorum: Quorum| quorum.resolve(replicas, Quorum::Majority).unwrap_or(replicas);
-    let owners = |properties: BucketProperties| count(properties.r).max(count(properties.pr));
-    let largest = match bucket {
-        Some(bucket) => cluster.buckets.get(bucket_type, bucket).map(owners),
-        None => cluster.buckets.all_of_type(bucket_type).map(owners).max(),
-    }?;
-    // Unlike a count, a majority adapts to the old owners of a partition while N changes.
-    Some(if largest == count(Quorum::Majority) { Quorum::Majority } else { Quorum::Count(largest) })
+/// The strongest requirements that some buckets have for a read.
+#[derive(Clone, Copy, Debug)]
+pub struct BucketReads {
+    /// The largest R or PR.
+    pub r: Quorum,
+    /// `Cluster` if any of the buckets has one coordinator for all sites.
+    pub coordinator: CoordinatorScope,
+}
+
+impl BucketReads {
+    /// Returns the requirements at the node `local_id` of one bucket, or of all buckets of a type.
+    ///
+    /// Returns `None` if the bucket type does not exist.
+    pub fn of(
+        cluster: &ClusterState,
+        local_id: NodeId,
+        bucket_type: &str,
+        bucket: Option<&[u8]>,
+    ) -> Option<Self> {
+        let buckets: Vec<BucketProperties> = match bucket {
+            Some(bucket) => Vec::from_iter(cluster.buckets.get(bucket_type, bucket)),
+            None => cluster.buckets.all_of_type(bucket_type).collect(),
+        };
+        let mut coordinators = buckets.iter().map(|properties| properties.coordinator);
+        let coordinator =
+            coordinators.find(|scope| *scope == CoordinatorScope::Cluster).unwrap_or(CoordinatorScope::Site);
+        let all = cluster.map.replication_factor();
+        let local =
+            if coordinator == CoordinatorScope::Cluster { all } else { cluster.map.local_replicas(local_id) };
+        let count = |quorum: Quorum| {
+            let replicas = if quorum == Quorum::Majority { local } else { all };
+            quorum.resolve(replicas, Quorum::Majority).unwrap_or(all)
+        };
+        let quorums = buckets.iter().flat_map(|properties| [properties.r, properties.pr]);
+        // Unlike a count, a majority adapts to the old owners of a partition while N changes. At a site, it can be lower.
+        let largest = quorums.max_by_key(|quorum| (count(*quorum), *quorum != Quorum::Majority))?;
+        let is_majority = largest == Quorum::Majority
+            || !cluster.map.layout().has_sites() && count(largest) == count(Quorum::Majority);
+        Some(Self {
+            r: if is_majority { Quorum::Majority } else { Quorum::Count(count(largest)) },
+            coordinator,
+        })
+    }
 }
 
 impl Coordinator {
@@ -258,22 +293,40 @@ impl Coordinator {
         request: ClientListKeys,
         deadline: Instant,
     ) {
-        let ShardContext { cx, cluster, .. } = local;
-        let Some(r) = bucket_read_quorum(cluster, &request.bucket_type, request.bucket.as_deref()) else {
-            return cx.reply(request_id, Response::ListKeys(Err(GetError::UnknownType(request.bucket_type))));
+        let cluster = local.cluster;
+        let local_id = local.cx.local_id();
+        let Some(reads) = BucketReads::of(cluster, local_id, &request.bucket_type, request.bucket.as_deref())
+        else {
+            return local
+                .cx
+                .reply(request_id, Response::ListKeys(Err(GetError::UnknownType(request.bucket_type))));
         };
-        let is_minority = matches!(r, Quorum::Count(count) if count <= cluster.map.replication_factor() / 2);
-        let r = if is_minority { Quorum::Majority } else { r };
+        let replicas = match reads.coordinator {
+            CoordinatorScope::Cluster => cluster.map.replication_factor(),
+            _ => cluster.map.local_replicas(local_id),
+        };
+        let is_minority = matches!(reads.r, Quorum::Count(count) if count <= replicas / 2);
+        let quorum =
+            RangeQuorum::new(local, if is_minority { Quorum::Majority } else { reads.r }, reads.coordinator);
+        if quorum.may_change() {
+            self.site_timer.set(local.cx);
+        }
         // The page ends with this shard, because its gets must run on the shard of their keys.
-        let last = cx.shard_range.range().1;
+        let last = local.cx.shard_range.range().1;
         let message = rows_request(cluster, &request, last, ListStep::Draft);
         let source = lists_names(cluster, &request)
-            .then(|| draft_source(local, message.header.partition, r))
+            .then(|| draft_source(local, message.header.partition, quorum))
             .flatten();
         let cx = &mut *local.cx;
         let stage = Stage::Drafting { source: source.unwrap_or(cx.local_id()), page_deadline: deadline };
-        let list =
-            PendingList { request_id, request, r, through: ScanBound::end_of(last), keys: Vec::new(), stage };
+        let list = PendingList {
+            request_id,
+            request,
+            quorum,
+            through: ScanBound::end_of(last),
+            keys: Vec::new(),
+            stage,
+        };
         let draft_deadline = cx.now.monotonic + DRAFT_TIMEOUT_US.min(deadline.since(cx.now.monotonic) / 4);
         let id = self.lists.insert(cx, draft_deadline, self.memory.acquire(0), list).id();
         match source {
@@ -294,9 +347,9 @@ impl Coordinator {
         let step =
             if lists_names(cluster, &list.request) { ListStep::Confirm(roots) } else { ListStep::Objects };
         let message = rows_request(cluster, &list.request, list.through.hash, step);
-        let members: Vec<NodeId> = cluster.map.members().iter().map(|member| member.id).collect();
-        list.stage =
-            Stage::Collecting { drafted, round: Round::new(&members), unchecked: message.header.partition };
+        let members = list.quorum.members(cluster);
+        let first = message.header.partition;
+        list.stage = Stage::Collecting { drafted, round: Round::new(&members), first, checked: Vec::new() };
         for member in members {
             cx.send(member, list.id(), list.remaining_us(cx), PeerMessage::ListKeys(message.clone()));
         }
@@ -305,12 +358,36 @@ impl Coordinator {
     /// Restarts the listings that are waiting for replies, because the replies so far may no longer count.
     pub(crate) fn restart_lists(&mut self, local: &mut ShardContext<'_>) {
         for id in self.lists.ids_where(|list| !matches!(list.stage, Stage::Reading { .. })) {
-            let Some(list) = self.lists.remove(local.cx, id) else { continue };
-            let deadline = match list.stage {
-                Stage::Drafting { page_deadline, .. } => page_deadline,
-                Stage::Collecting { .. } | Stage::Reading { .. } => list.deadline(),
+            self.restart_list(local, id);
+        }
+    }
+
+    fn restart_list(&mut self, local: &mut ShardContext<'_>, id: RequestId) {
+        let Some(list) = self.lists.remove(local.cx, id) else { return };
+        let deadline = match list.stage {
+            Stage::Drafting { page_deadline, .. } => page_deadline,
+            Stage::Collecting { .. } | Stage::Reading { .. } => list.deadline(),
+        };
+        self.start_page(local, list.request_id, list.state.request, deadline);
+    }
+
+    /// Restarts the listings whose site has changed, and lets the others do without the owners that have been excused.
+    pub(crate) fn check_sites_of_lists(&mut self, local: &mut ShardContext<'_>) {
+        for id in self
+            .lists
+            .ids_where(|list| list.quorum.may_change() && !matches!(list.stage, Stage::Reading { .. }))
+        {
+            self.site_timer.set(local.cx);
+            let Some(list) =
+                self.lists.get_mut(id).filter(|list| matches!(list.stage, Stage::Collecting { .. }))
+            else {
+                continue;
             };
-            self.start_page(local, list.request_id, list.state.request, deadline);
+            let is_stalled = list.has_quorums(local).is_err();
+            match list.quorum.must_restart(local, is_stalled) {
+                true => self.restart_list(local, id),
+                false => self.try_end_list_round(local, id),
+            }
         }
     }
 
@@ -356,11 +433,16 @@ impl Coordinator {
             Stage::Collecting { round, .. } => round,
             Stage::Drafting { .. } | Stage::Reading { .. } => return,
         };
-        if !round.record(node, outcome) {
-            return;
+        if round.record(node, outcome) {
+            self.try_end_list_round(local, id);
         }
-        match list.has_quorums(local.cluster) {
+    }
+
+    fn try_end_list_round(&mut self, local: &mut ShardContext<'_>, id: RequestId) {
+        let Some(list) = self.lists.get_mut(id) else { return debug_panic!("the listing has ended") };
+        match list.has_quorums(local) {
             Ok(false) => {}
+            Err(not_met) if list.quorum.may_stall(&not_met) => {}
             Ok(true) => {
                 list.compare(local.cluster);
                 self.read_divergent(local, id);
@@ -383,7 +465,8 @@ impl Coordinator {
             };
             *gets_in_flight += 1;
             let timeout_ms = list.remaining_ms(local.cx);
-            let options = GetOptions { r: list.r, sloppy: Some(false), timeout_ms, ..GetOptions::default() };
+            let options =
+                GetOptions { r: list.quorum.r, sloppy: Some(false), timeout_ms, ..GetOptions::default() };
             self.start_get(local, GetRequester::Listing(id), key, &options);
         }
     }
@@ -419,7 +502,7 @@ impl Coordinator {
             Stage::Reading { .. } => return,
         };
         round.time_out();
-        let not_met = list.has_quorums(local.cluster).err().unwrap_or_default();
+        let not_met = list.has_quorums(local).err().unwrap_or_default();
         self.complete_list(local.cx, id, Some(GetError::Unavailable(not_met)));
     }
 

@@ -30,14 +30,14 @@ use std::sync::Arc;
 
 use gramme_api::{BucketDurability, BucketProperties, ClientPut, CommandOrdering, HashedKey, Response};
 use gramme_base::{ClusterVersion, Codec, debug_panic, planted};
-use gramme_cluster::{ClusterState, PartitionMap, QuorumSpec};
+use gramme_cluster::{ClusterState, QuorumScope, QuorumSpec};
 use gramme_object::{
     CrdtOutcome, Freshness, Mutation, MutationError, MutationResult, Object, OutgoingObject, Replies,
     Timestamp, limits,
 };
 use gramme_quorum::{
     Ack, ActorEpoch, GetError, GetOptions, PutAction, PutError, PutFsm, PutOptions, PutRequirements, Quorum,
-    Receipt, ReplicaError, ReplicaPosition,
+    Receipt, ReplicaError,
 };
 use gramme_ring::{NodeId, PartitionId};
 use gramme_shard::{Ineligible, ShardContext, request_header, to_replica_error};
@@ -65,6 +65,7 @@ use crate::get::GetRequester;
 use crate::local_get::{PutReader, Witness};
 use crate::lock::{LOCK_LOST, PrivateCopy, drop_ticket};
 use crate::route::{Choice, Ranking};
+use crate::site::{Extent, KeyQuorum};
 use crate::strict::{check_can_propose, is_strict_read};
 use crate::table::{Entry, Request};
 use crate::{Coordinator, failed_at};
@@ -110,7 +111,9 @@ struct PutParams {
     /// The options for the quorum read of the current value that a put depends on.
     read_options: GetOptions,
     properties: BucketProperties,
-    quorum: QuorumSpec,
+    quorum: KeyQuorum,
+    /// The number of replicas whose acknowledgments were required when the put started.
+    w: u8,
     durability: PutDurability,
     /// The result of [`is_provisional`] when the put started.
     is_provisional: bool,
@@ -214,17 +217,24 @@ impl PendingPut {
 
     /// Assigns fallbacks, possibly including this node, to the positions of unresponsive owners.
     fn assign_initial_fallbacks(&mut self, local: &mut ShardContext<'_>) {
-        if !self.params.options.sloppy.unwrap_or(self.params.properties.sloppy) {
+        if !self.params.quorum.is_sloppy {
             return;
         }
         let partition = self.hashed_key.partition;
         let local_id = local.cx.local_id();
         self.fsm.allow_fallbacks(max_fallbacks(local.cluster, partition));
-        let own_position = (!local.store.owns(partition)).then(ReplicaPosition::default);
+        let own_position = (!local.store.owns(partition))
+            .then(|| local.cluster.map.coordinating_position(partition, local_id));
         if let Some(position) = own_position {
             self.fsm.assign_fallback(position, local_id);
         }
-        assign_fallbacks_for_unreachable(local, partition, &mut self.fsm, own_position);
+        assign_fallbacks_for_unreachable(
+            local,
+            partition,
+            self.params.quorum.site(),
+            &mut self.fsm,
+            own_position,
+        );
     }
 }
 
@@ -671,7 +681,7 @@ impl Coordinator {
         // only for the puts that can succeed without a peer.
         let has_time = cluster.clock.has_samples()
             || cluster.clock.is_trusted(cx.now)
-                && is_provisional(local, cluster.map.hash_key(put.key.clone()).partition, put);
+                && is_provisional(local, &cluster.map.hash_key(put.key.clone()), put);
         if depends_on_clock && (!has_time || cluster.clock.skew(cx.now).is_some()) {
             return Err(PutError::ClockSkew);
         }
@@ -690,33 +700,30 @@ impl Coordinator {
         if hashed_key.key.is_strict() {
             return self.start_proposal(local, Some(put_id), hashed_key, request);
         }
-        let (properties, quorum, requirements) =
-            match self.check_put(local.cx, local.cluster, hashed_key.partition, &request) {
-                Ok(params) => params,
-                Err(error) => return self.complete(local.cx, put_id, Err(error)),
-            };
+        let (properties, quorum, requirements) = match self.check_put(local, &hashed_key, &request) {
+            Ok(params) => params,
+            Err(error) => return self.complete(local.cx, put_id, Err(error)),
+        };
         let copy = match self.copy_for(local, &request) {
             Ok(copy) => copy,
             Err(error) => return self.complete(local.cx, put_id, Err(error)),
         };
         local.cx.stats.puts_coordinated += 1;
-        // A fallback stores the puts that it coordinates as hints for the first owner.
-        let hashed_key = match local.store.owns(hashed_key.partition) {
-            true => hashed_key,
-            false => {
-                local.cluster.map.hint_key(&hashed_key, ReplicaPosition::default()).unwrap_or(hashed_key)
-            }
-        };
-        let is_provisional = is_provisional(local, hashed_key.partition, &request);
+        let hashed_key = storage_key(local, hashed_key);
+        let is_provisional = is_provisional(local, &hashed_key, &request);
         // A write with an earlier timestamp than the last one of the previous coordinator would be lost.
         let may_lack_writes = local.cx.now.monotonic < self.routes_are_new_until
             && Ranking::new(local, put_id.origin, hashed_key.partition, &request).is_routed
             && copy.is_none()
             && !planted!(BlindAfterHandover);
         let peer::Put { mutation, options, read_options, order, timestamp_limit, .. } = request;
-        let durability =
-            durability_of(local, hashed_key.partition, &mutation, &options, &properties, requirements.dw);
-        let fsm = PutFsm::new(&local.cluster.map.write_sets(hashed_key.partition, quorum), requirements);
+        let is_counted = is_counted(local, hashed_key.partition, &quorum);
+        let durability = durability_of(is_counted, &mutation, &options, &properties, requirements.dw);
+        let sets = local.cluster.map.write_sets(hashed_key.partition, quorum.spec);
+        let fsm = PutFsm::new(&sets, requirements);
+        if quorum.may_change() {
+            self.site_timer.set(local.cx);
+        }
         let deadline = local.cx.deadline_after(options.timeout_ms);
         let memory = self.memory.acquire(mutation.size());
         let params = PutParams {
@@ -724,6 +731,7 @@ impl Coordinator {
             read_options,
             properties,
             quorum,
+            w: sets.current.required,
             durability,
             is_provisional,
             order,
@@ -731,7 +739,7 @@ impl Coordinator {
         };
         let is_optional = !mutation.depends_on_value() && may_lack_writes;
         let read = (must_read(&hashed_key, &mutation, &params.order) || is_optional)
-            .then(|| options_for_read(local.cluster, &params, &mutation));
+            .then(|| options_for_read(local, &params, &mutation));
         let always_writes = is_optional || mutation.is_additive() && !params.order.uses_copy();
         let current = copy.as_deref().map(CurrentValue::of_copy);
         let draft = Draft { mutation, current, freshness: Freshness::Quorum, delivered_before_ms: 0, copy };
@@ -760,24 +768,21 @@ impl Coordinator {
 
     fn check_put(
         &self,
-        cx: &mut StepContext,
-        cluster: &ClusterState,
-        partition: PartitionId,
+        local: &mut ShardContext<'_>,
+        hashed_key: &HashedKey,
         put: &peer::Put,
-    ) -> Result<(BucketProperties, QuorumSpec, PutRequirements), PutError> {
-        let Some(properties) = cluster.properties(&put.key) else {
+    ) -> Result<(BucketProperties, KeyQuorum, PutRequirements), PutError> {
+        let Some(properties) = local.cluster.properties(&put.key) else {
             return Err(PutError::UnknownType(put.key.bucket_type().to_owned()));
         };
-        if self.is_overloaded_for(cx, &put.order) {
-            cx.stats.requests_overloaded += 1;
+        if self.is_overloaded_for(local.cx, &put.order) {
+            local.cx.stats.requests_overloaded += 1;
             return Err(PutError::Overloaded);
         }
         if properties.test_next && put.mutation.op == gramme_object::WriteOp::Delete {
             return Err(PutError::ReadOnly);
         }
-        let requirements = put_requirements(put, &properties, &cluster.map, partition)?;
-        cluster.map.check_zones(put.options.zones)?;
-        let quorum = QuorumSpec::new(put.options.w, properties.w).with_zones(put.options.zones);
+        let (quorum, requirements) = put_quorum(local, hashed_key, put, &properties)?;
         Ok((properties, quorum, requirements))
     }
 
@@ -841,7 +846,13 @@ impl Coordinator {
         while let Some(put) = self.puts.get_mut(id)
             && let Some(position) = put.fsm.next_unfilled()
         {
-            match assign_fallback(local, put.hashed_key.partition, &mut put.fsm, position) {
+            match assign_fallback(
+                local,
+                put.hashed_key.partition,
+                put.params.quorum.site(),
+                &mut put.fsm,
+                position,
+            ) {
                 Some(to) => send_write(local.cx, local.cluster, put, to),
                 None => {
                     let action = put.fsm.on_no_fallback();
@@ -856,7 +867,13 @@ impl Coordinator {
         for put in self.puts.iter_mut().filter(|put| put.is_waiting_for(node)) {
             let position = put.fsm.position_of(node);
             let to = position.and_then(|position| {
-                assign_fallback(local, put.hashed_key.partition, &mut put.fsm, position)
+                assign_fallback(
+                    local,
+                    put.hashed_key.partition,
+                    put.params.quorum.site(),
+                    &mut put.fsm,
+                    position,
+                )
             });
             if let Some(to) = to {
                 send_write(local.cx, local.cluster, put, to);
@@ -1013,6 +1030,21 @@ impl Coordinator {
         }
     }
 
+    /// Restarts the quorums of the puts for which the owners that count at a site have changed.
+    pub(crate) fn check_sites_of_puts(&mut self, local: &mut ShardContext<'_>) {
+        for id in self.puts.ids_where(|put| put.params.quorum.may_change() && !put.fsm.has_responded()) {
+            let Some(Entry { state: put, .. }) = self.puts.get_mut(id) else { continue };
+            self.site_timer.set(local.cx);
+            let (failures, is_stalled) = (put.fsm.failed_owners(), put.fsm.is_stalled());
+            if put.params.quorum.must_restart(local, &put.hashed_key, failures, is_stalled) {
+                match put.stage {
+                    Stage::Preparing(..) => reset_quorum(local, put),
+                    Stage::Replicating(..) => self.restart_put(local, id),
+                }
+            }
+        }
+    }
+
     /// Leaves the puts that are still reading to their keys' new coordinators, which wait for them.
     pub(crate) fn hand_over_reading_puts(&mut self, local: &mut ShardContext<'_>) {
         let is_reading = |put: &PendingPut| {
@@ -1093,26 +1125,59 @@ fn is_disk_behind(local: &ShardContext<'_>) -> bool {
     local.cx.is_disk_lagging() || local.store.is_full(local.cx, Priority::Foreground)
 }
 
-fn put_requirements(
-    put: &peer::Put,
-    properties: &BucketProperties,
-    map: &PartitionMap,
-    partition: PartitionId,
-) -> Result<PutRequirements, PutError> {
-    let replicas = map.replication_factor();
-    put.options.w.resolve_positive(replicas, properties.w)?;
-    let pw = map.write_primaries(partition, put.options.pw.resolve(replicas, properties.pw)?);
-    let synced = put.options.dw.resolve(replicas, Quorum::Count(0))?;
-    let min = u8::from(properties.durability == BucketDurability::OneOfN);
-    // A reader that cannot reach the coordinator uses the other owners.
-    let prefers_owners = put.key.is_crdt() && properties.ordering == CommandOrdering::Serial;
-    Ok(PutRequirements { pw, dw: synced.max(min), prefers_owners })
+/// Returns the key under which this node stores a put that it coordinates. A fallback stores it as a hint for one owner.
+fn storage_key(local: &ShardContext<'_>, hashed_key: HashedKey) -> HashedKey {
+    if local.store.owns(hashed_key.partition) {
+        return hashed_key;
+    }
+    let position = local.cluster.map.coordinating_position(hashed_key.partition, local.cx.local_id());
+    local.cluster.map.hint_key(&hashed_key, position).unwrap_or(hashed_key)
 }
 
-/// Returns which replicas sync a put that this node coordinates, and that needs `dw` synced replicas.
-fn durability_of(
+/// Validates the quorums of a put, and chooses the owners to which they refer.
+fn put_quorum(
     local: &ShardContext<'_>,
-    partition: PartitionId,
+    hashed_key: &HashedKey,
+    put: &peer::Put,
+    properties: &BucketProperties,
+) -> Result<(KeyQuorum, PutRequirements), PutError> {
+    let map = &local.cluster.map;
+    let options = &put.options;
+    let replicas = map.replication_factor();
+    options.w.resolve_positive(replicas, properties.w)?;
+    options.pw.resolve(replicas, properties.pw)?;
+    let zones =
+        if options.zones > 0 { options.zones } else { u8::try_from(properties.zones).unwrap_or(u8::MAX) };
+    map.check_zones(zones)?;
+    let spec = QuorumSpec::new(options.w.or(properties.w), QuorumScope::Cluster)
+        .with_primaries(options.pw.or(properties.pw))
+        .with_zones(zones);
+    let dw = options.dw.or(Quorum::Count(0));
+    let extent = Extent::of_write(local, properties.coordinator, spec, dw);
+    let quorum = KeyQuorum::new(local, hashed_key, spec, options.sloppy.unwrap_or(properties.sloppy), extent);
+    let counted = if extent == Extent::Site { map.local_replicas(local.cx.local_id()) } else { replicas };
+    let synced = dw.resolve(counted, Quorum::Count(0))?;
+    let requirements = PutRequirements {
+        pw: map.write_primaries(hashed_key.partition, quorum.spec),
+        dw: synced.max(u8::from(properties.durability == BucketDurability::OneOfN)),
+        // A reader that cannot reach the coordinator uses the other owners.
+        prefers_owners: put.key.is_crdt() && properties.ordering == CommandOrdering::Serial,
+    };
+    Ok((quorum, requirements))
+}
+
+/// Returns `true` if the local replica counts toward `quorum` in every owner set. During a transfer, it may be in only one.
+fn is_counted(local: &ShardContext<'_>, partition: PartitionId, quorum: &KeyQuorum) -> bool {
+    let local_id = local.cx.local_id();
+    local.store.check_eligible(partition).is_ok()
+        && local.cluster.map.is_in_all_sets(partition, local_id)
+        && !quorum.is_foreign(local.cluster)
+        && !(quorum.may_change() && local.cluster.link(local_id).is_slow())
+}
+
+/// Returns which replicas sync a put that needs `dw` synced replicas. The coordinator provides one if it `is_counted`.
+fn durability_of(
+    is_counted: bool,
     mutation: &Mutation,
     options: &PutOptions,
     properties: &BucketProperties,
@@ -1124,29 +1189,27 @@ fn durability_of(
     if shortens || options.test_next {
         return PutDurability::SYNCED;
     }
-    // During a transfer, each owner set needs a synced replica, and this node may be in only one of the sets.
-    let is_in_all = local.cluster.map.is_in_all_sets(partition, local.cx.local_id());
-    let is_eligible = local.store.check_eligible(partition).is_ok() && is_in_all;
-    PutDurability::for_bucket(properties.durability, dw, is_eligible)
+    PutDurability::for_bucket(properties.durability, dw, is_counted)
 }
 
 /// Returns `true` if the local replica is provisional, and `put` needs no other acknowledgment.
-fn is_provisional(local: &ShardContext<'_>, partition: PartitionId, put: &peer::Put) -> bool {
-    if !local.serves_provisionally(partition, &put.key) || put.key.is_strict() || put.options.zones > 1 {
+fn is_provisional(local: &ShardContext<'_>, hashed_key: &HashedKey, put: &peer::Put) -> bool {
+    if !local.serves_provisionally(hashed_key.partition, &put.key) || put.key.is_strict() {
         return false;
     }
-    let map = &local.cluster.map;
     let Some(properties) = local.cluster.properties(&put.key) else { return false };
-    let Ok(PutRequirements { pw, dw, .. }) = put_requirements(put, &properties, map, partition) else {
+    let Ok((quorum, PutRequirements { pw, dw, .. })) = put_quorum(local, hashed_key, put, &properties) else {
         return false;
     };
-    let sets = map.write_sets(partition, QuorumSpec::new(put.options.w, properties.w));
+    let sets = local.cluster.map.write_sets(hashed_key.partition, quorum.spec);
     let pending = sets.pending.map_or(0, |set| set.required);
-    pw.into_iter().chain([dw, sets.current.required, pending]).all(|required| required <= 1)
+    pw.into_iter()
+        .chain([dw, sets.current.required, pending, sets.zones.required])
+        .all(|required| required <= 1)
 }
 
 /// Returns the options for the quorum read of the value that a put depends on.
-fn options_for_read(cluster: &ClusterState, params: &PutParams, mutation: &Mutation) -> GetOptions {
+fn options_for_read(local: &ShardContext<'_>, params: &PutParams, mutation: &Mutation) -> GetOptions {
     let mut options = GetOptions { timeout_ms: params.options.timeout_ms, ..params.read_options.clone() };
     // Reading must not make a write that can merge with unobserved ones less available than W requires.
     let is_optional = !mutation.depends_on_value() && !params.order.uses_copy();
@@ -1155,17 +1218,18 @@ fn options_for_read(cluster: &ClusterState, params: &PutParams, mutation: &Mutat
         options.session.clear();
     }
     if is_optional || mutation.is_additive() && !params.order.uses_copy() {
-        let replicas = cluster.map.replication_factor();
-        let bucket = &params.properties;
-        let smaller = |read: Quorum, bucket_read, write: Quorum, bucket_write| match (
-            read.resolve(replicas, bucket_read),
-            write.resolve(replicas, bucket_write),
-        ) {
-            (Ok(read), Ok(write)) if write < read => Quorum::Count(write),
+        let map = &local.cluster.map;
+        let count = |quorum: Quorum| match quorum {
+            Quorum::Majority => quorum.resolve(map.local_replicas(local.cx.local_id()), quorum),
+            _ => quorum.resolve(map.replication_factor(), Quorum::Majority),
+        };
+        let smaller = |read: Quorum, write: Quorum| match (count(read), count(write)) {
+            (Ok(reads), Ok(writes)) if writes < reads => write,
             _ => read,
         };
-        options.r = smaller(options.r, bucket.r, params.options.w, bucket.w);
-        options.pr = smaller(options.pr, bucket.pr, params.options.pw, bucket.pw);
+        let bucket = &params.properties;
+        options.r = smaller(options.r.or(bucket.r), params.options.w.or(bucket.w));
+        options.pr = smaller(options.pr.or(bucket.pr), params.options.pw.or(bucket.pw));
         options.sloppy = options.sloppy.or(params.options.sloppy);
     }
     options
@@ -1283,9 +1347,11 @@ fn to_ack(from: NodeId, zone: u16, requested: DurabilityLevel, header: ReplyHead
 fn reset_quorum(local: &mut ShardContext<'_>, put: &mut PendingPut) {
     let map = &local.cluster.map;
     let partition = put.hashed_key.partition;
-    put.fsm.restart(&map.write_sets(partition, put.params.quorum));
+    put.params.quorum.choose(local, &put.hashed_key);
+    let spec = put.params.quorum.spec;
+    put.fsm.restart(&map.write_sets(partition, spec), map.write_primaries(partition, spec));
     if put.params.durability.own == DurabilityLevel::Synced
-        && !map.is_in_all_sets(partition, local.cx.local_id())
+        && !is_counted(local, partition, &put.params.quorum)
     {
         put.params.durability = PutDurability::SYNCED;
     }

@@ -116,6 +116,9 @@ impl Coordinator {
                 ReadOrder::Unordered
             }
         };
+        if let Some(coordinator) = get.order.coordinator() {
+            get.quorum.follow(local, &get.hashed_key, coordinator);
+        }
         self.start_local_get(local, LocalReader::Client(request_id), get);
     }
 

@@ -21,7 +21,7 @@ use gramme_base::{ClusterVersion, planted};
 use gramme_cluster::{ClusterState, Path, Route};
 use gramme_object::Key;
 use gramme_ring::change::Assignment;
-use gramme_ring::{KeyHash, NodeId, PartitionId};
+use gramme_ring::{KeyHash, Member, NodeId, PartitionId};
 use gramme_router::RoutingGroup;
 use gramme_shard::ShardContext;
 use gramme_wire::peer::{Claim, Phase, Put, PutOrder};
@@ -57,7 +57,7 @@ pub(crate) struct Ranking<'a> {
     group: RoutingGroup,
     /// Whether one owner must coordinate the put.
     pub(crate) is_routed: bool,
-    /// The zone whose owners are preferred.
+    /// The site whose owners are preferred, or the zone if there are no sites.
     zone: Option<&'a str>,
     /// The owner at which the put's client holds a lock. It remains the coordinator until that lock ends.
     locked_at: Option<NodeId>,
@@ -85,7 +85,7 @@ impl<'a> Ranking<'a> {
         let entry = || layout.member(NodeId(origin)).or_else(|| layout.member(local_id));
         Self {
             is_routed: scope != CoordinatorScope::Any,
-            zone: (scope == CoordinatorScope::Zone).then(entry).flatten().map(|member| &*member.zone),
+            zone: scope.is_per_site().then(entry).flatten().map(Member::site_or_zone),
             ..Self::of_group(local.cluster, local_id, partition, RoutingGroup::of(key, partition))
         }
     }
@@ -117,9 +117,7 @@ impl<'a> Ranking<'a> {
 
     /// Returns `true` if each zone has its own coordinator, and `owner` is not in the zone of the put.
     fn is_remote(&self, owner: NodeId) -> bool {
-        self.zone.is_some_and(|zone| {
-            self.cluster.map.layout().member(owner).is_none_or(|member| member.zone != zone)
-        })
+        self.zone.is_some_and(|zone| self.cluster.map.layout().site_of(owner) != Some(zone))
     }
 
     /// Returns `true` if `owner` appears to have failed, or is a peer that is stopping.

@@ -94,8 +94,11 @@ impl Silence {
         let is_late = local.cx.now.monotonic.since(since) >= SILENCE_US;
         let is_lost =
             |owner| matches!(local.cluster.coordination.route(owner).path, Path::Unknown | Path::None);
-        let mut others = local.cluster.map.layout().other_owners(partition, local.cx.local_id());
-        others.any(|owner| {
+        let layout = local.cluster.map.layout();
+        // The failure of another site does not affect the coordinators at this one.
+        let is_relevant =
+            |owner: &NodeId| !layout.has_sites() || local.cluster.link(*owner).is_at_local_site();
+        layout.other_owners(partition, local.cx.local_id()).filter(is_relevant).any(|owner| {
             (self.is_silent(owner) || is_late && is_lost(owner)) && !has_handed_over(local, owner)
         })
     }

@@ -17,8 +17,7 @@ use gramme_base::{Backoff, debug_panic, planted};
 use gramme_cluster::QuorumSpec;
 use gramme_object::{Ballot, CrdtOutcome, Key, MessageObject, Mutation, Rank, WriteOp};
 use gramme_quorum::{
-    GetError, GetOptions, Interruption, PutError, PutOptions, Quorum, QuorumNotMet, Receipt, ReplicaError,
-    ReplicaSet,
+    GetError, GetOptions, Interruption, PutError, PutOptions, QuorumNotMet, Receipt, ReplicaError, ReplicaSet,
 };
 use gramme_ring::{NodeId, PartitionId, change::Assignment};
 use gramme_shard::{ShardContext, request_header, to_replica_error};
@@ -250,7 +249,7 @@ fn is_majority(
     is_write: bool,
     counts: impl Fn(NodeId) -> bool,
 ) -> bool {
-    let sets = local.cluster.map.write_sets(partition, QuorumSpec::new(Quorum::Majority, Quorum::Majority));
+    let sets = local.cluster.map.write_sets(partition, QuorumSpec::CLUSTER_MAJORITY);
     let is_joint = if is_write { !planted!(StrictWriteOneSet) } else { !planted!(StrictReadOneSet) };
     let counts = |owner: &&NodeId| {
         counts(**owner) || planted!(StrictSloppyQuorum) && !local.cluster.link(**owner).is_alive()
@@ -314,10 +313,7 @@ impl Entry<Proposal> {
             );
         }
         // During a transfer, report the owner set that is furthest from its majority.
-        let sets = local
-            .cluster
-            .map
-            .write_sets(self.hashed_key.partition, QuorumSpec::new(Quorum::Majority, Quorum::Majority));
+        let sets = local.cluster.map.write_sets(self.hashed_key.partition, QuorumSpec::CLUSTER_MAJORITY);
         let responded = |set: &ReplicaSet| -> Vec<NodeId> {
             set.owners.iter().copied().filter(|owner| self.has_accepted(*owner)).collect()
         };

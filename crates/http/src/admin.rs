@@ -11,6 +11,7 @@ use axum_core::body::Body;
 use axum_core::response::Response;
 use gramme_admin::health;
 use gramme_admin::recovery::{RecoveryGroup, RecoveryStatus};
+use gramme_admin::site::{ReceivedWrites, SiteLayout, SiteStatus};
 use gramme_admin::status::{
     BackgroundRate, BackupStatus, Degradation, DiskPressure, ExcessiveQuorum, ExchangeStatus, HintStatus,
     LargeCollection, LargeGroup, LocationStatus, MemberStatus, NodeState, PendingRepair, ReceivingStatus,
@@ -35,7 +36,10 @@ use serde_json::{Value, json};
 
 use crate::accept;
 use crate::error::HttpError;
+use crate::params;
 use crate::path::Page;
+use hyper::http::Uri;
+use hyper::http::request::Parts;
 
 /// The timeout for a status request.
 ///
@@ -43,7 +47,7 @@ use crate::path::Page;
 /// failed.
 const STATUS_TIMEOUT: Duration = Duration::from_millis(1_400);
 
-pub(crate) async fn get(handle: &Handle, page: Page, headers: &HeaderMap) -> Result<Response, HttpError> {
+pub(crate) async fn get(handle: &Handle, page: Page, parts: &Parts) -> Result<Response, HttpError> {
     match page {
         Page::Index | Page::Style | Page::Script => Ok(json_response(&index())),
         Page::Openapi => {
@@ -58,10 +62,10 @@ pub(crate) async fn get(handle: &Handle, page: Page, headers: &HeaderMap) -> Res
             Ok(json_response(&stats))
         }
         Page::Status => Ok(json_response(&status(handle).await?)),
-        Page::Metrics => scrape(handle, headers).await,
+        Page::Metrics => scrape(handle, &parts.headers).await,
         // This needs no shard, and runs on the main thread if it starts a plaintext connection.
         Page::Livez => Ok(text("text/plain; charset=utf-8", "OK\n".to_owned())),
-        Page::Readyz => ready(handle),
+        Page::Readyz => check_lag(handle, &parts.uri).and_then(|()| ready(handle)),
     }
 }
 
@@ -90,6 +94,19 @@ fn ready(handle: &Handle) -> Result<Response, HttpError> {
         "this node's replicas are not quorum-eligible yet, or it reaches too few other nodes; \
          run `gramme status` for details"
     };
+    Err(HttpError::new(StatusCode::SERVICE_UNAVAILABLE, "not-ready", message))
+}
+
+/// Fails if the request has the parameter `max_lag`, and this site may lack older writes of another one.
+fn check_lag(handle: &Handle, uri: &Uri) -> Result<(), HttpError> {
+    let Some((name, value)) = params::pairs(uri).find(|(name, _)| *name == "max_lag") else { return Ok(()) };
+    let max_lag = humantime::parse_duration(&String::from_utf8_lossy(&value))
+        .map_err(|_| params::bad(name, "expected a duration such as 10s"))?;
+    let until_ms = handle.shared.client_routes().map_or(0, |routes| routes.received_until_ms);
+    if gramme_config::time::unix_time().saturating_sub(Duration::from_millis(until_ms)) <= max_lag {
+        return Ok(());
+    }
+    let message = "this site may lack writes of another site that are older than max_lag; run `gramme status` for details";
     Err(HttpError::new(StatusCode::SERVICE_UNAVAILABLE, "not-ready", message))
 }
 
@@ -158,6 +175,30 @@ pub(crate) fn timeout_error() -> HttpError {
     )
 }
 
+pub(crate) fn site_layout(site: &gramme_api::SiteSummary) -> SiteLayout {
+    SiteLayout {
+        name: site.name.clone(),
+        members: site.members,
+        replicas: site.replicas,
+        serves_strict_keys: site.has_owner_majority,
+        can_change_layout: site.has_member_majority,
+    }
+}
+
+fn site_status(site: &gramme_api::SiteStatus) -> SiteStatus {
+    let received = || ReceivedWrites {
+        until_ms: site.received_until_ms,
+        lag_ms: site.lag_ms,
+        left_out: id_strings(&site.left_out),
+    };
+    SiteStatus {
+        layout: site_layout(&site.summary),
+        is_local: site.is_local,
+        up: site.up,
+        received: site.is_source.then(received),
+    }
+}
+
 pub(crate) fn render(status: &ClusterStatus, handle: &Handle) -> StatusResponse {
     let unassigned_nodes = status.joined.iter().map(|&(id, state)| {
         let NodeInfo { name, http, redis, version, cert_expires_at, .. } = node_info(id, status);
@@ -177,6 +218,7 @@ pub(crate) fn render(status: &ClusterStatus, handle: &Handle) -> StatusResponse 
     let mut response = StatusResponse {
         healthy: false,
         checks: Vec::new(),
+        sites: status.sites.iter().map(site_status).collect(),
         cluster: handle.shared.ring.cluster.clone(),
         cluster_id: cluster_id(&handle.shared.ring.placement_key),
         node: status.node.to_string(),
@@ -293,6 +335,7 @@ fn render_node(node: &NodeStatus, status: &ClusterStatus, handle: &Handle) -> Me
         version,
         supported_version: node.supported_version.map(|version| version.0),
         zone: node.zone.clone(),
+        site: node.site.clone(),
         is_self: node.id == status.node,
         state: node_state(node.state),
         state_age_ms: millis(node.state_age_us),

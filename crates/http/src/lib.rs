@@ -99,7 +99,7 @@ async fn route(context: &RequestContext, parts: &Parts, body: &mut Body) -> Resu
     origin_check.check(parts, auth::has_no_users(context))?;
     if parts.method == Method::OPTIONS {
         // Some load balancers use `OPTIONS` as a health check.
-        return admin::get(&context.handle, Page::Readyz, &parts.headers).await;
+        return admin::get(&context.handle, Page::Readyz, parts).await;
     }
     let mut resource = path::parse(parts.uri.path())?;
     let signed = context.local_admin.verify(parts);
@@ -257,7 +257,7 @@ async fn route_others(
         (Resource::ConsolePlan, _) => Err(HttpError::method("POST")),
         (Resource::Admin(Page::Style), Method::GET | Method::HEAD) => Ok(console::style()),
         (Resource::Admin(Page::Script), Method::GET | Method::HEAD) => Ok(console::script()),
-        (Resource::Admin(page), Method::GET | Method::HEAD) => admin::get(handle, page, &parts.headers).await,
+        (Resource::Admin(page), Method::GET | Method::HEAD) => admin::get(handle, page, parts).await,
         (Resource::Admin(_), _) => Err(HttpError::method("GET, HEAD")),
     }
 }

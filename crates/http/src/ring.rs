@@ -17,13 +17,13 @@ use gramme_api::{
 };
 use gramme_config::config::AUDIT_TARGET;
 use gramme_ring::change::LayoutId;
-use gramme_ring::{Layout, Member, NodeId};
+use gramme_ring::{Layout, Member, NodeId, Site};
 use gramme_runtime::driver::Handle;
 use gramme_transport::Role;
 use hyper::http::StatusCode;
 use hyper::http::request::Parts;
 
-use crate::admin::{id_strings, json_response, node_state, receiving_status};
+use crate::admin::{id_strings, json_response, node_state, receiving_status, site_layout};
 use crate::body::PendingBody;
 use crate::error::HttpError;
 use crate::props;
@@ -38,13 +38,19 @@ fn id(text: &str) -> Result<NodeId, HttpError> {
 
 fn change(change: Change) -> Result<PlanChange, HttpError> {
     Ok(match change {
-        Change::Add { node, zone, weight } => PlanChange::Add(Member { id: id(&node)?, zone, weight }),
+        Change::Add { node, zone, site, weight } => {
+            PlanChange::Add(Member { id: id(&node)?, zone, site, weight })
+        }
         Change::ForceRemove { node } => PlanChange::ForceRemove(id(&node)?),
         Change::Remove { node } => PlanChange::Remove(id(&node)?),
         Change::RevokeClient { client } => PlanChange::Revoke(Role::Client(client).id()),
         Change::Replace { old, new } => PlanChange::Replace { old: id(&old)?, new: id(&new)? },
         Change::SetWeight { node, weight } => PlanChange::Weight(id(&node)?, weight),
         Change::SetZone { node, zone } => PlanChange::Zone(id(&node)?, zone),
+        Change::SetSite { node, site } => PlanChange::Site(id(&node)?, site),
+        Change::SetSites { replicas } => {
+            PlanChange::Sites(replicas.into_iter().map(|(name, replicas)| Site { name, replicas }).collect())
+        }
         Change::SetReplicas { n } => PlanChange::Replicas(n),
         Change::Split => PlanChange::Split,
         Change::Upgrade => PlanChange::Upgrade,
@@ -132,6 +138,7 @@ pub(crate) fn plan_error(error: &PlanError) -> HttpError {
         PlanError::AlreadyMember(_) => (StatusCode::BAD_REQUEST, "already-member"),
         PlanError::Removed(_) => (StatusCode::BAD_REQUEST, "node-removed"),
         PlanError::Impossible(_) => (StatusCode::BAD_REQUEST, "placement-impossible"),
+        PlanError::Sites(_) => (StatusCode::BAD_REQUEST, "invalid-sites"),
         PlanError::QuorumTooLarge { .. } => (StatusCode::CONFLICT, "quorum-too-large"),
         PlanError::SplitNotExclusive => (StatusCode::CONFLICT, "split-not-exclusive"),
         PlanError::UpgradeNotExclusive => (StatusCode::CONFLICT, "upgrade-not-exclusive"),
@@ -235,6 +242,7 @@ fn render_ring(layout: &Layout, addresses: &[(NodeId, Vec<String>)]) -> RingResp
     let member = |member: &Member| RingMember {
         id: member.id.to_string(),
         zone: member.zone.clone(),
+        site: member.site.clone(),
         weight: member.weight,
         addresses: addresses.iter().find(|(node, _)| *node == member.id).map(|(_, at)| at.clone()),
         leaving: layout.roster().leaving.contains(&member.id),
@@ -248,6 +256,7 @@ fn render_ring(layout: &Layout, addresses: &[(NodeId, Vec<String>)]) -> RingResp
         partitions: layout.partitions().len(),
         partitions_transferring: layout.transferring().count(),
         members: layout.members().iter().map(member).collect(),
+        sites: layout.roster().sites.iter().map(|site| (site.name.clone(), site.replicas)).collect(),
         unassigned_nodes: unassigned.collect(),
         removed: id_strings(&layout.roster().removed),
     }
@@ -258,6 +267,7 @@ pub(crate) fn render_plan(view: &PlanView) -> PlanResponse {
         id: node.id.to_string(),
         state: node_state(node.state),
         zone: node.zone.clone(),
+        site: node.site.clone(),
         weight: node.weight,
         before: node.before,
         after: node.after,
@@ -277,6 +287,8 @@ pub(crate) fn render_plan(view: &PlanView) -> PlanResponse {
         partition_count: BeforeAfter { before: view.partition_count.0, after: view.partition_count.1 },
         cluster_version: BeforeAfter { before: view.cluster_version.0.0, after: view.cluster_version.1.0 },
         nodes: view.nodes.iter().map(node).collect(),
+        sites: view.sites.iter().map(site_layout).collect(),
+        guarantee_changes: view.guarantee_changes.iter().map(ToString::to_string).collect(),
         partitions_moved: view.partitions,
         replicas_moved: view.moved_replicas,
         estimated_bytes: view.bytes,
@@ -289,10 +301,18 @@ pub(crate) fn render_plan(view: &PlanView) -> PlanResponse {
 
 pub(crate) fn render_change(change: &PlanChange) -> String {
     match change {
-        PlanChange::Add(Member { id, zone, weight }) if zone.is_empty() => {
-            format!("add {id}, weight {weight}")
+        PlanChange::Add(Member { id, zone, site, weight }) => {
+            let part = |name: &str, value: &str| {
+                if value.is_empty() { String::new() } else { format!(", {name} {value}") }
+            };
+            format!("add {id}{}{}, weight {weight}", part("site", site), part("zone", zone))
         }
-        PlanChange::Add(Member { id, zone, weight }) => format!("add {id}, zone {zone}, weight {weight}"),
+        PlanChange::Site(id, site) => format!("set site of {id} to {site}"),
+        PlanChange::Sites(sites) => {
+            let sites: Vec<_> =
+                sites.iter().map(|site| format!("{} at {}", site.replicas, site.name)).collect();
+            format!("set replicas to {}", sites.join(", "))
+        }
         PlanChange::ForceRemove(id) => format!("force-remove {id}"),
         PlanChange::Remove(id) => format!("remove {id}"),
         PlanChange::Revoke(id) => format!("revoke client {id}"),

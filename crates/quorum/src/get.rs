@@ -368,6 +368,17 @@ impl GetFsm {
         self.count_owners(is_eligible) as u8
     }
 
+    /// Returns `true` if the get cannot reach its quorum, and waits for the coordinator to choose other replica sets.
+    #[must_use]
+    pub fn is_stalled(&self) -> bool {
+        !self.tracker.responded && self.tracker.may_stall() && self.cannot_succeed()
+    }
+
+    /// Returns the owners that have failed and would have counted toward the quorum, with their errors.
+    pub fn failed_owners(&self) -> impl Iterator<Item = (NodeId, ReplicaError)> {
+        self.tracker.failed_owners()
+    }
+
     /// Returns `true` if the result has been reported to the client.
     #[must_use]
     pub const fn has_responded(&self) -> bool {
@@ -681,6 +692,9 @@ impl GetFsm {
                 }
             }
             self.abandon_queries();
+        }
+        if self.is_stalled() {
+            return GetAction::Wait;
         }
         if self.cannot_succeed() {
             let not_met = self.quorum_not_met();

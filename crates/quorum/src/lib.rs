@@ -15,7 +15,7 @@ pub use get::{DotQuery, GetAction, GetFsm, GetReply, ReadRepair, ReplyExtras};
 pub use options::{DEFAULT_TIMEOUT_MS, GetOptions, PutOptions};
 pub use put::{Ack, ActorEpoch, PutAction, PutFsm, PutRequirements, Receipt};
 pub use quorum::{Quorum, QuorumError};
-pub use tracker::{MAX_REPLICAS, QuorumSets, ReplicaPosition, ReplicaSet, ZoneRequirement};
+pub use tracker::{MAX_REPLICAS, QuorumSets, ReplicaPosition, ReplicaSet, SiteRequirement, ZoneRequirement};
 
 // Re-exported because their types appear in public signatures.
 pub use bytes;

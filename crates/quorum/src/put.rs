@@ -153,9 +153,10 @@ impl PutFsm {
         self.tracker.assign_fallback(position, node)
     }
 
-    /// Restarts a quorum write with new replica sets after the partition's ownership has changed, discarding
+    /// Restarts a quorum write with new replica sets and their [primary quorums](PutRequirements::pw), discarding
     /// earlier acknowledgments.
-    pub fn restart(&mut self, sets: &QuorumSets) {
+    pub fn restart(&mut self, sets: &QuorumSets, pw: [u8; 2]) {
+        self.requirements.pw = pw;
         self.tracker.restart(sets);
     }
 
@@ -168,6 +169,17 @@ impl PutFsm {
     #[must_use]
     pub fn position_of(&self, node: NodeId) -> Option<ReplicaPosition> {
         self.tracker.position_of(node)
+    }
+
+    /// Returns `true` if the put cannot reach its quorum, and waits for the coordinator to choose other replica sets.
+    #[must_use]
+    pub fn is_stalled(&self) -> bool {
+        !self.tracker.responded && self.tracker.may_stall() && self.cannot_succeed()
+    }
+
+    /// Returns the owners that have failed and would have counted toward the quorum, with their errors.
+    pub fn failed_owners(&self) -> impl Iterator<Item = (NodeId, ReplicaError)> {
+        self.tracker.failed_owners()
     }
 
     /// Returns `true` if the result has been reported to the client.
@@ -254,7 +266,7 @@ impl PutFsm {
             self.tracker.responded = true;
             return PutAction::Done(self.receipt());
         }
-        if self.cannot_succeed() {
+        if self.cannot_succeed() && !self.tracker.may_stall() {
             self.tracker.responded = true;
             return PutAction::Fail(self.quorum_not_met());
         }

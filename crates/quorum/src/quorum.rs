@@ -11,7 +11,7 @@ pub enum Quorum {
     #[default]
     Default,
     One,
-    /// More than half of the N replicas.
+    /// More than half of the replicas at the request's site, or of all N if there are no sites.
     Majority,
     /// All N replicas.
     All,
@@ -63,6 +63,12 @@ impl Quorum {
             Self::Count(count) if count > replicas => Err(QuorumError::TooMany { count, replicas }),
             Self::Count(count) => Ok(count),
         }
+    }
+
+    /// Returns this quorum, or `bucket` if it is the default.
+    #[must_use]
+    pub const fn or(self, bucket: Self) -> Self {
+        if matches!(self, Self::Default) { bucket } else { self }
     }
 
     /// Resolves the quorum to a non-zero replica count, as R and W require.

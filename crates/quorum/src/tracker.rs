@@ -47,6 +47,20 @@ pub struct QuorumSets {
     pub pending: Option<ReplicaSet>,
     /// The required number of zones and each node's zone.
     pub zones: ZoneRequirement,
+    /// The quorum that the request needs at one site, if any.
+    pub site: Option<SiteRequirement>,
+}
+
+/// The quorum that a request needs among the owners at one site.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct SiteRequirement {
+    /// The replica indexes of the site's owners in each replica set, with one bit per index.
+    pub positions: [u32; MAX_SETS],
+    pub required: [u8; MAX_SETS],
+    /// Whether the other owners receive the request without counting toward any threshold, and get no fallbacks.
+    pub is_exclusive: bool,
+    /// Whether the coordinator may still choose other sets. The request then stalls instead of failing.
+    pub may_change: bool,
 }
 
 /// The number of zones that a quorum must span, and each node's zone.
@@ -66,6 +80,7 @@ impl QuorumSets {
             current: ReplicaSet { owners, required },
             pending: None,
             zones: ZoneRequirement { required: 0, node_zones: Vec::new() },
+            site: None,
         }
     }
 
@@ -112,6 +127,7 @@ pub(crate) struct QuorumTracker<T> {
     owner_positions: PositionMask,
     pub(crate) participants: Vec<Participant<T>>,
     zones: ZoneRequirement,
+    site: Option<SiteRequirement>,
     /// The number of fallback nodes that may still be added to this request to replace failed owners.
     fallbacks_left: u8,
     pub(crate) responded: bool,
@@ -136,6 +152,7 @@ impl<T> QuorumTracker<T> {
             owner_positions: [0; MAX_SETS],
             participants: Vec::with_capacity(sets.current.owners.len()),
             zones: ZoneRequirement::default(),
+            site: None,
             fallbacks_left: 0,
             responded: false,
         };
@@ -145,6 +162,7 @@ impl<T> QuorumTracker<T> {
 
     fn assign_owners(&mut self, sets: &QuorumSets) {
         self.zones.clone_from(&sets.zones);
+        self.site = sets.site;
         for (set, replicas) in sets.iter().enumerate() {
             self.required[set] = replicas.required;
             for (index, &node) in replicas.owners.iter().take(MAX_REPLICAS).enumerate() {
@@ -256,7 +274,7 @@ impl<T> QuorumTracker<T> {
             .iter()
             .find(holds_position)
             .map(|owner| owner.positions)
-            .filter(|_| self.fallbacks_left > 0)
+            .filter(|positions| self.fallbacks_left > 0 && self.counted(*positions) != [0; MAX_SETS])
         else {
             return false;
         };
@@ -319,7 +337,7 @@ impl<T> QuorumTracker<T> {
     fn unfilled(&self, needs_fallback: impl Fn(&ResponseState<T>) -> bool) -> PositionMask {
         let filled =
             self.positions_of(|participant| !participant.response.as_ref().is_some_and(&needs_fallback));
-        let mut unfilled = self.owner_positions;
+        let mut unfilled = self.counted(self.owner_positions);
         for set in 0..MAX_SETS {
             unfilled[set] &= !filled[set];
         }
@@ -385,6 +403,7 @@ impl<T> QuorumTracker<T> {
     /// Marks all pending replies as timed out and disallows further fallbacks.
     pub(crate) fn on_deadline(&mut self) {
         self.fallbacks_left = 0;
+        self.site = self.site.map(|site| SiteRequirement { may_change: false, ..site });
         for participant in self.participants.iter_mut().filter(|participant| participant.response.is_none()) {
             participant.response = Some(ResponseState::Failed(ReplicaError::Timeout));
         }
@@ -395,6 +414,43 @@ impl<T> QuorumTracker<T> {
     pub(crate) fn is_quorum_reached(&self, is_eligible: impl Fn(&Participant<T>) -> bool) -> bool {
         let positions = self.positions_of(is_eligible);
         (0..MAX_SETS).all(|set| positions[set].count_ones() >= u32::from(self.required[set]))
+            && self.meets_site(positions)
+    }
+
+    fn meets_site(&self, positions: PositionMask) -> bool {
+        self.site.is_none_or(|site| {
+            (0..MAX_SETS)
+                .all(|set| (positions[set] & site.positions[set]).count_ones() >= site.required[set].into())
+        })
+    }
+
+    /// Returns those of `positions` that can count toward a threshold.
+    fn counted(&self, positions: PositionMask) -> PositionMask {
+        match self.site.filter(|site| site.is_exclusive) {
+            Some(site) => std::array::from_fn(|set| positions[set] & site.positions[set]),
+            None => positions,
+        }
+    }
+
+    /// Returns the owners that have failed and would have counted, with their errors.
+    pub(crate) fn failed_owners(&self) -> impl Iterator<Item = (NodeId, ReplicaError)> {
+        let owners = self.participants.iter().filter(|owner| owner.is_owner && self.counts(owner));
+        owners.filter_map(|owner| match owner.response {
+            Some(ResponseState::Failed(failure)) => Some((owner.node, failure)),
+            _ => None,
+        })
+    }
+
+    fn counts(&self, participant: &Participant<T>) -> bool {
+        self.counted(participant.positions) != [0; MAX_SETS]
+    }
+
+    /// Returns `true` if a request that cannot reach this quorum waits for the coordinator to choose another one.
+    ///
+    /// Overload is no reason for that, because it would spread to the next site.
+    pub(crate) fn may_stall(&self) -> bool {
+        self.site.is_some_and(|site| site.may_change)
+            && self.failed_owners().all(|(_, failure)| failure.allows_fallback())
     }
 
     /// Returns `true` if the owners selected by `is_eligible` are no quorum, but may become one with pending owners that have no
@@ -480,7 +536,7 @@ impl<T> QuorumTracker<T> {
         let positions = self.positions_of(is_eligible);
         (0..MAX_SETS).all(|set| {
             positions[set].count_ones()
-                >= u32::from(required[set]).min(self.owner_positions[set].count_ones())
+                >= u32::from(required[set]).min(self.counted(self.owner_positions)[set].count_ones())
         })
     }
 
@@ -493,7 +549,13 @@ impl<T> QuorumTracker<T> {
         is_eligible: impl Fn(&Participant<T>) -> bool,
         needs_fallback: impl Fn(&ResponseState<T>) -> bool,
     ) -> bool {
-        self.can_reach(|set| u32::from(self.required[set]), is_eligible, needs_fallback)
+        let mut possible = self.positions_of(&is_eligible);
+        if self.fallbacks_left > 0 {
+            let unfilled = self.unfilled(&needs_fallback);
+            possible = std::array::from_fn(|set| possible[set] | unfilled[set]);
+        }
+        self.meets_site(possible)
+            && self.can_reach(|set| u32::from(self.required[set]), is_eligible, needs_fallback)
     }
 
     /// Returns `true` if `required` replicas in each replica set (or all of a smaller set) can still respond,
@@ -505,7 +567,7 @@ impl<T> QuorumTracker<T> {
         needs_fallback: impl Fn(&ResponseState<T>) -> bool,
     ) -> bool {
         self.can_reach(
-            |set| u32::from(required).min(self.owner_positions[set].count_ones()),
+            |set| u32::from(required).min(self.counted(self.owner_positions)[set].count_ones()),
             is_eligible,
             needs_fallback,
         )
@@ -564,7 +626,7 @@ impl<T> QuorumTracker<T> {
                 *positions |= participant.positions[set];
             }
         }
-        positions
+        self.counted(positions)
     }
 
     /// Builds the quorum error for the replica set that lacks the most responses.
@@ -581,7 +643,10 @@ impl<T> QuorumTracker<T> {
             |set: &usize| u32::from(self.required[*set]).saturating_sub(positions[*set].count_ones());
         // On a tie, report the first set.
         let set = self.sets().rev().max_by_key(deficit).unwrap_or(0);
-        let participants = self.participants.iter().filter(|participant| participant.is_in_set(set));
+        let participants = self
+            .participants
+            .iter()
+            .filter(|participant| participant.is_in_set(set) && self.counts(participant));
         let (responded, failed): (Vec<_>, Vec<_>) =
             participants.partition(|participant| is_eligible(participant));
         let mut failed: Vec<_> = failed

@@ -109,6 +109,7 @@ mod tests {
                 remote: Vec::new(),
                 forbids_copies: false,
                 has_started_alone: false,
+                received_until_ms: u64::MAX,
                 is_connected: true,
                 can_serve: true,
                 is_departing: false,

@@ -214,6 +214,7 @@ impl GlobalStep<'_> {
             .max()
             .unwrap_or_default();
         let boot = latest.max(started_at_us.saturating_add(MAX_EPOCHS_PER_RUN)).saturating_add(1);
+        self.cluster.site_reports.on_data_loss();
         self.shard.cx.data_losses += 1;
         self.shard.cx.stats.data_loss_events += 1;
         let mut rows = vec![record, BOOT.row(&boot), DATA_LOSS.row(&DataLossState::DataAndVotes)];
@@ -447,6 +448,7 @@ impl GlobalStep<'_> {
             PeerMessage::Gossip(gossip) => {
                 cluster.gossip(&mut shard.cx, GossipInput::Message { from, message: gossip.message });
             }
+            PeerMessage::SiteReport(report) => self.on_site_report(from, report),
             PeerMessage::Coordination(message) => {
                 cluster.coordination.on_message(from, *message);
                 cluster.update_degraded(&mut shard.cx);

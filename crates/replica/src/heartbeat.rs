@@ -62,6 +62,7 @@ impl GlobalStep<'_> {
         let delivered_until_ms = (!has_former_partitions).then(|| self.cluster.clock.range(now).0);
         self.cluster.peers.update_watermark(&targets, now.monotonic, delivered_until_ms);
         self.broadcast_heartbeat();
+        self.broadcast_site_reports();
         let members = self.cluster.map.members().len() as u64;
         let interval = (HEARTBEAT_INTERVAL_US * members / SMALL_CLUSTER_SIZE)
             .clamp(HEARTBEAT_INTERVAL_US, MAX_HEARTBEAT_INTERVAL_US);
@@ -409,6 +410,7 @@ impl GlobalStep<'_> {
         if !rows.is_empty() || cluster.clock.is_stored_time_outdated(cx.now) && has_down_member() {
             rows.extend(cluster.clock.store_time(cx.now));
         }
+        rows.extend(cluster.site_reports.take_dirty_row());
         if !rows.is_empty() {
             cluster.rollback_detector.positions_batch = cx.commit(rows, level, Priority::Foreground);
         }

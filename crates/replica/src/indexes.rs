@@ -6,12 +6,11 @@
 //! Readiness belongs to the node and not to a partition. All data that arrives after a build has started is indexed as it is
 //! written, so a new owner or a recovering replica needs no further build.
 
-use gramme_api::{IndexStatus, NodeStatus};
+use gramme_api::{CoordinatorScope, IndexStatus, NodeStatus};
 use gramme_base::{ClusterVersion, DecodeError, planted};
-use gramme_cluster::QuorumSpec;
-use gramme_coordinator::bucket_read_quorum;
+use gramme_cluster::{QuorumScope, QuorumSpec, SiteView};
+use gramme_coordinator::BucketReads;
 use gramme_index::Index;
-use gramme_quorum::Quorum;
 use gramme_ring::NodeId;
 use gramme_shard::{Build, Directory, Ineligible};
 use gramme_step::{BatchOp, Effect, MetaRecords, RecordKind, WriteWaiter};
@@ -162,7 +161,7 @@ impl GlobalStep<'_> {
     fn index_refusal(&self) -> Option<ReplicaStatus> {
         let map = &self.cluster.map;
         let local_id = self.shard.cx.local_id();
-        let spec = QuorumSpec::new(Quorum::Majority, Quorum::Majority);
+        let spec = QuorumSpec::CLUSTER_MAJORITY;
         map.layout().partitions().find_map(|partition| {
             let store = &self.shard_of(partition).store;
             let status = match store.check_eligible(partition) {
@@ -202,10 +201,23 @@ impl GlobalStep<'_> {
                 node.has_reported && node.is_quorum_eligible && !node.is_building(index.id)
             };
             let can_answer = |owner: &&NodeId| nodes.iter().any(|node| node.id == **owner && is_ready(node));
-            let r = bucket_read_quorum(self.cluster, &index.name.bucket_type, Some(&index.name.bucket));
-            let spec = QuorumSpec::new(r.unwrap_or(Quorum::Majority), Quorum::Majority);
-            let mut sets = map.representative_partitions().iter().map(|id| map.read_sets(*id, spec).current);
-            sets.all(|set| set.owners.iter().filter(can_answer).count() >= set.required.into())
+            let local_id = self.shard.cx.local_id();
+            let Some(reads) =
+                BucketReads::of(self.cluster, local_id, &index.name.bucket_type, Some(&index.name.bucket))
+            else {
+                return false;
+            };
+            let is_site_scoped =
+                reads.coordinator != CoordinatorScope::Cluster && map.fits_site(local_id, reads.r);
+            let spec = QuorumSpec::new(reads.r, QuorumScope::Cluster);
+            let now = self.shard.cx.now.monotonic;
+            let view = SiteView { cluster: self.cluster, local_id, now, spec, is_sloppy: false, failed: &[] };
+            map.representative_partitions().iter().all(|id| {
+                let site = view.choose(local_id, *id, self.all_eligible(), |_| ()).filter(|_| is_site_scoped);
+                let scope = site.map_or(QuorumScope::Cluster, |(_, site)| QuorumScope::Site(site));
+                let set = map.read_sets(*id, QuorumSpec::new(reads.r, scope)).current;
+                set.owners.iter().filter(can_answer).count() >= set.required.into()
+            })
         };
         let status = |index: &std::sync::Arc<Index>| IndexStatus {
             index: index.clone(),

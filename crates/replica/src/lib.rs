@@ -13,6 +13,7 @@ mod replica;
 mod routes;
 mod serving;
 mod shard;
+mod sites;
 mod start;
 mod status;
 

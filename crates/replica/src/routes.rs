@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use gramme_api::{BucketProperties, CoordinatorScope, REDIS_DATABASES};
+use gramme_api::{BucketProperties, REDIS_DATABASES};
 use gramme_object::REDIS_TYPE;
 use gramme_quorum::Quorum;
 use gramme_ring::NodeId;
@@ -34,11 +34,14 @@ pub struct ClientRoutes {
     pub forbids_copies: bool,
     /// Whether this node has peers, but has reached none since it started. It may then run on an old copy of its directory.
     pub has_started_alone: bool,
+    /// The Unix time in milliseconds until which this node's site has the writes of all others. It is 0 if that is unknown,
+    /// and `u64::MAX` if there are no others.
+    pub received_until_ms: u64,
     pub local: ClientRoute,
     /// The other members that this node can reach and offers to clients, in the order of their IDs.
     pub others: Vec<ClientRoute>,
-    /// The reachable members of other zones, if a Redis database has `coordinator=zone`. Commands are then atomic only within
-    /// a zone, so clients are not sent there.
+    /// The reachable members of other sites, or of other zones if a Redis database has `coordinator=zone`. Commands are atomic
+    /// only within one, so clients are not sent there.
     pub remote: Vec<ClientRoute>,
 }
 
@@ -106,11 +109,11 @@ impl GlobalStep<'_> {
         let has_started_alone = !cluster.clock.has_samples();
         let may_be_provisional = self.has_provisional_replicas() || has_started_alone;
         let forbids_copies = may_be_provisional && !cx.config.allow_provisional_updates;
-        let has_sites = self.databases().any(|database| database.coordinator == CoordinatorScope::Zone);
-        let zone = |node| layout.member(node).map(|member| &member.zone);
-        let site = zone(cx.local_id()).filter(|_| has_sites);
+        let has_sites =
+            layout.has_sites() || self.databases().any(|database| database.coordinator.is_per_site());
+        let site = layout.site_of(cx.local_id()).filter(|_| has_sites);
         let (others, remote) =
-            others.into_iter().partition(|other| site.is_none() || zone(other.node) == site);
+            others.into_iter().partition(|other| site.is_none() || layout.site_of(other.node) == site);
         ClientRoutes {
             is_connected,
             can_serve,
@@ -119,6 +122,7 @@ impl GlobalStep<'_> {
             lossy_peers: cluster.map.others(cx.local_id()).filter(is_lossy).collect(),
             forbids_copies,
             has_started_alone,
+            received_until_ms: self.all_sites_received_until_ms(),
             local,
             others,
             remote,
@@ -168,7 +172,13 @@ impl GlobalStep<'_> {
         let count = |quorum: Quorum| {
             quorum.resolve(layout.replication_factor(), Quorum::Majority).map_or(usize::MAX, usize::from)
         };
-        self.databases().any(|BucketProperties { r, w, pr, pw, sloppy, .. }| {
+        let mut databases: Vec<_> = self.databases().collect();
+        databases.dedup();
+        databases.into_iter().any(|properties| {
+            if let Some(partitions) = self.partitions_served_by_site(&properties) {
+                return partitions == layout.partitions().len();
+            }
+            let BucketProperties { r, w, pr, pw, sloppy, .. } = properties;
             let required = count(r).max(count(w));
             let owners = if required == 1 { owners.last() } else { owners.first() }.copied().unwrap_or(0);
             let replicas = if sloppy { reachable } else { owners };

@@ -406,6 +406,7 @@ impl Shard {
             PeerMessage::Heartbeat(_)
             | PeerMessage::Gossip(_)
             | PeerMessage::Coordination(_)
+            | PeerMessage::SiteReport(_)
             | PeerMessage::Properties(_)
             | PeerMessage::PropertiesReply(_)
             | PeerMessage::NewLayout(_)
@@ -666,6 +667,7 @@ impl Shard {
             Timer::Probe => self.probes.on_timer(cx),
             Timer::Degraded => coordinator.on_degraded_timer(local),
             Timer::Hedge => coordinator.on_hedge_timer(local),
+            Timer::Site => coordinator.on_site_timer(local),
             Timer::Silence => coordinator.on_silence_timer(local),
             Timer::Lock(id) => coordinator.on_lock_deadline(local, id),
             Timer::LockRetry(id) => coordinator.on_lock_retry(local, id),

@@ -7,6 +7,7 @@ use gramme_api::{HintBacklog, MAX_SHARDS, NodeTooOld, leaf_bits, shard_of};
 use gramme_base::{Codec, DecodeError, NewerFormatError, planted};
 use gramme_cluster::{
     Buckets, ClusterState, LAYOUT, Members, PROPERTIES, PROVISIONAL_DELAY_US, PartitionMap, RollbackDetector,
+    SiteReports,
 };
 use gramme_coordinator::InFlightMemory;
 use gramme_merkle::{Leaf, Tree};
@@ -103,7 +104,9 @@ impl Replica {
         // receive the users first.
         let is_bootstrap = last == 0 && !is_lost && !config.is_lost && config.layout.is_member(config.node);
         let user_rows = add_user_records(&mut buckets, is_bootstrap, config.has_had_users);
-        let mut cluster = ClusterState::new(config.node, map, buckets, rollback_detector, members);
+        let site_reports = SiteReports::load(meta).map_err(corrupt_record("the times of other sites"))?;
+        let mut cluster =
+            ClusterState::new(config.node, map, buckets, rollback_detector, members, site_reports);
         cluster.clock.load_stored_time(meta, last).map_err(corrupt_record("the last known time"))?;
         // If the record is corrupt, assume that votes were lost.
         let data_loss = match DATA_LOSS.find(meta) {

@@ -27,10 +27,11 @@ impl GlobalStep<'_> {
         let Self { cluster, shard: Shard { cx, .. }, .. } = self;
         let layout = cluster.map.layout();
         let now = cx.now.monotonic;
+        let properties = cluster.buckets.get(DEFAULT_TYPE, b"").unwrap_or_default();
+        let BucketProperties { r, w, .. } = properties;
         let ineligible_by_node =
             cluster.map.others(cx.local_id()).filter_map(|id| Some((id, cluster.peers.ineligible(id, now)?)));
         let ineligible_by_node: BTreeMap<NodeId, &[PartitionId]> = ineligible_by_node.collect();
-        let BucketProperties { r, w, .. } = cluster.buckets.get(DEFAULT_TYPE, b"").unwrap_or_default();
         let is_default_quorum =
             [r, w].iter().all(|required| matches!(required, Quorum::Default | Quorum::Majority));
         let n = layout.replication_factor();
@@ -39,6 +40,9 @@ impl GlobalStep<'_> {
         let all_eligible = self.all_eligible() && self.are_peers_eligible();
         if all_eligible && required.is_none() {
             return layout.partitions().len();
+        }
+        if let Some(partitions) = self.partitions_served_by_site(&properties) {
+            return partitions;
         }
         let has_quorum = |&partition: &PartitionId| {
             let owners = layout.read_owners(partition);
@@ -78,6 +82,9 @@ impl GlobalStep<'_> {
                 shares.get(&id).copied().unwrap_or(0.0),
             )
         };
+        let partitions_below = |owners: u8| {
+            layout.partitions().filter(|id| layout.read_owners(*id).count() < owners.into()).count()
+        };
         let nodes: Vec<_> = layout.members().iter().map(|member| node_status(member.id)).collect();
         ClusterStatus {
             is_cleaning_indexes: self.shards().any(|shard| shard.store.indexes.is_cleaning_up()),
@@ -86,12 +93,7 @@ impl GlobalStep<'_> {
             time: cluster.clock.cluster_time(cx.now),
             replicas: layout.replication_factor(),
             wanted_replicas: layout.wanted_replication_factor(),
-            partitions_below_n: layout
-                .partitions()
-                .filter(|partition| {
-                    layout.read_owners(*partition).count() < layout.replication_factor().into()
-                })
-                .count(),
+            partitions_below_n: partitions_below(layout.replication_factor()),
             r: default.map(|properties| properties.r).unwrap_or_default(),
             w: default.map(|properties| properties.w).unwrap_or_default(),
             layout: layout.version(),
@@ -101,10 +103,7 @@ impl GlobalStep<'_> {
             partitions: 1 << layout.depth(),
             transferring: layout.transferring().count(),
             is_under_replicated: layout.is_under_replicated(),
-            single_owner_partitions: layout
-                .partitions()
-                .filter(|id| layout.read_owners(*id).count() < 2)
-                .count(),
+            single_owner_partitions: partitions_below(2),
             has_quorums: self.is_ready(),
             excessive_quorum: cluster
                 .buckets
@@ -130,6 +129,7 @@ impl GlobalStep<'_> {
             metadata: cluster.members.metadata(),
             removed_metadata: cluster.members.removed_metadata(),
             indexes: self.index_statuses(&nodes),
+            sites: self.site_statuses(),
             nodes,
         }
     }
@@ -151,7 +151,7 @@ impl GlobalStep<'_> {
     }
 
     /// Returns [`NodeStatus::replication_lag_us`] for `peer`.
-    fn replication_lag_us(&self, peer: NodeId) -> Option<u64> {
+    pub(crate) fn replication_lag_us(&self, peer: NodeId) -> Option<u64> {
         let now = self.shard.cx.now.monotonic;
         let mut oldest = now;
         for shard in self.shards() {
@@ -205,6 +205,7 @@ impl GlobalStep<'_> {
             large_collections: health.map(|(_, health)| health.large_collections.clone()).unwrap_or_default(),
             indexes: health.map(|(_, health)| health.indexes.clone()).unwrap_or_default(),
             zone: cluster.map.layout().member(id).map(|member| member.zone.clone()).unwrap_or_default(),
+            site: cluster.map.layout().member(id).map(|member| member.site.clone()).unwrap_or_default(),
             is_quorum_eligible: cluster.peers.is_quorum_eligible(id, now),
             lost_acceptor_state: heartbeat.is_some_and(|heartbeat| heartbeat.lost_acceptor_state),
             clock_offset_us: cluster.clock.peer_offset(id, cx.now),

@@ -14,8 +14,9 @@ const REPLICAS: u8 = 3;
 
 fn main() -> Result<(), Box<dyn Error>> {
     // Ten zones and three different weights.
-    let member =
-        |id: u64| Member { id: NodeId(id), zone: (id % 10).to_string(), weight: 100 + (id % 3) as u32 * 50 };
+    let member = |id: u64| {
+        Member::new(NodeId(id)).with_zone((id % 10).to_string()).with_weight(100 + (id % 3) as u32 * 50)
+    };
     let members: Vec<Member> = (1..=NODES).map(member).collect();
     let request = PlanRequest::new(&members, REPLICAS, DEPTH);
     let (first, millis) = timed(|| plan(&request));

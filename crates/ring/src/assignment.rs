@@ -58,6 +58,12 @@ impl Quorums {
     pub const fn majority(owners: usize) -> Self {
         Self { r: owners / 2 + 1, w: owners / 2 + 1 }
     }
+
+    /// Returns the smallest quorums of the owners at one site. Half of them suffice while the others are excused.
+    #[must_use]
+    pub const fn of_site(owners: usize) -> Self {
+        Self { r: owners.div_ceil(2), w: owners.div_ceil(2) }
+    }
 }
 
 /// The progress of a partition transfer: which replicas have durably adopted its current stage, have received

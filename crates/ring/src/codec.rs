@@ -19,7 +19,7 @@ use crate::assignment::Assignment;
 use crate::delta::{LayoutDelta, PartitionChange};
 use crate::layout::PartitionEntry;
 use crate::layout::{LayoutId, Roster};
-use crate::{Layout, MAX_DEPTH, Member, NodeId, PartitionId};
+use crate::{Layout, MAX_DEPTH, Member, NodeId, PartitionId, Site};
 
 impl Codec for PartitionId {
     const MIN_SIZE: usize = 5;
@@ -38,8 +38,9 @@ impl Codec for PartitionId {
 }
 
 gramme_base::structs! {
-    Member { id: NodeId, weight: u32, zone: String; }
-    Roster { members: Vec<Member>, leaving: Vec<NodeId>, removed: Vec<NodeId>; }
+    Member { id: NodeId, weight: u32, zone: String; site: String => SECOND, }
+    Roster { members: Vec<Member>, leaving: Vec<NodeId>, removed: Vec<NodeId>; sites: Vec<Site> => SECOND, }
+    Site { name: String, replicas: u8; }
     LayoutId { generation: u32, version: u64 }
     LayoutDelta {
         layout_id: LayoutId, cluster_version: ClusterVersion, replicas: u8, wanted_replicas: u8,

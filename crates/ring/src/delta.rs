@@ -13,7 +13,7 @@ use gramme_base::ClusterVersion;
 use crate::assignment::Assignment;
 use crate::layout::PartitionEntry;
 use crate::layout::{LayoutId, Roster};
-use crate::{Layout, LayoutError, Member, NodeId};
+use crate::{Layout, LayoutError, Member, NodeId, Site};
 
 /// One change to partition ownership within a cluster layout change: starting, advancing or canceling a
 /// transfer, or splitting all partitions.
@@ -116,6 +116,13 @@ impl Layout {
             partition_entry.epoch = delta.layout_id.version;
         }
         next.remove_lost(&self.roster);
+        let has_moved = |member: &Member| next.member(member.id).is_some_and(|next| next.site != member.site);
+        if self.members().iter().any(has_moved) {
+            // Requests now need other quorums, and keys have other coordinators.
+            for partition_entry in &mut next.partitions {
+                partition_entry.epoch = delta.layout_id.version;
+            }
+        }
         Ok(next.validate()?)
     }
 
@@ -216,6 +223,15 @@ impl Roster {
         self.members.iter().filter(|member| self.as_planned(member).weight > 0).count()
     }
 
+    /// Returns the number of replicas that the members can hold, up to `wanted` or to the replicas of each site.
+    #[must_use]
+    pub fn limit_replicas(&self, wanted: u8) -> u8 {
+        match self.sites.is_empty() {
+            true => self.eligible_member_count().min(wanted.into()) as u8,
+            false => Site::total_replicas(&self.limited_sites()),
+        }
+    }
+
     /// Returns a copy of `member` as input for replica placement, with weight 0 if it is leaving the cluster.
     ///
     /// The roster keeps the real weight in case the member stays.
@@ -240,6 +256,14 @@ impl Roster {
             for member in &mut roster.members {
                 member.weight = Member::DEFAULT_WEIGHT;
             }
+        }
+        if !roster.sites.is_empty() && Site::total_replicas(&roster.limited_sites()) == 0 {
+            // Only members that vote remain.
+            let owners = roster.members.iter().filter(|member| roster.as_planned(member).weight > 0);
+            let names: BTreeSet<_> = owners.map(|member| member.site.clone()).collect();
+            roster.sites.retain(|site| !names.contains(&site.name));
+            roster.sites.extend(names.into_iter().map(|name| Site::new(name, 1)));
+            roster.sites.sort_by(|one, other| one.name.cmp(&other.name));
         }
         roster.removed.extend(lost);
         roster.removed.sort_unstable();

@@ -50,7 +50,7 @@ impl Layout {
     pub fn force_recover(&self, lost: &BTreeSet<NodeId>) -> Result<Self, LayoutError> {
         let roster = self.roster.without(lost);
         let replication_factor =
-            usize::from(self.replication_factor).min(roster.eligible_member_count()) as u8;
+            roster.limit_replicas(self.replication_factor).min(self.wanted_replication_factor);
         let layout_id = LayoutId::new(self.id.generation + 1, self.id.version + 1);
         Self { id: layout_id, replication_factor, roster, ..self.clone() }.validate()
     }

@@ -12,7 +12,7 @@ use gramme_base::ClusterVersion;
 
 use crate::assignment::Assignment;
 use crate::partitioner::MAX_SPLITS;
-use crate::{KeyHash, MAX_DEPTH, NodeId, PartitionId};
+use crate::{KeyHash, MAX_DEPTH, NodeId, PartitionId, Site};
 
 /// A cluster member with the weight and zone that the planner uses for placement.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -20,8 +20,10 @@ pub struct Member {
     pub id: NodeId,
     /// The node's capacity relative to other members. A node with weight 0 owns no partitions.
     pub weight: u32,
-    /// The node's failure domain, such as a rack or data center. Replicas are spread across zones.
+    /// The node's failure domain, such as a rack. The replicas of a site, or else of the cluster, are spread across zones.
     pub zone: String,
+    /// The name of the node's [`Site`], or empty if it has none. It never changes once it is set.
+    pub site: String,
 }
 
 impl Member {
@@ -31,7 +33,7 @@ impl Member {
     /// Creates a member with the default weight and an empty zone name.
     #[must_use]
     pub const fn new(id: NodeId) -> Self {
-        Self { id, weight: Self::DEFAULT_WEIGHT, zone: String::new() }
+        Self { id, weight: Self::DEFAULT_WEIGHT, zone: String::new(), site: String::new() }
     }
 
     /// Creates a member with the default weight and zone, and an ID derived from `name`.
@@ -46,6 +48,18 @@ impl Member {
         Self { zone: zone.into(), ..self }
     }
 
+    /// Sets the member's site.
+    #[must_use]
+    pub fn with_site(self, site: impl Into<String>) -> Self {
+        Self { site: site.into(), ..self }
+    }
+
+    /// Returns the member's site. Without sites, zones take their place.
+    #[must_use]
+    pub fn site_or_zone(&self) -> &str {
+        if self.site.is_empty() { &self.zone } else { &self.site }
+    }
+
     /// Sets the member's weight.
     #[must_use]
     pub const fn with_weight(mut self, weight: u32) -> Self {
@@ -54,7 +68,7 @@ impl Member {
     }
 }
 
-/// The cluster's current members and its removed nodes. Each list is sorted by ID.
+/// The cluster's current members, its removed nodes and its sites. The nodes are sorted by ID.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Roster {
     /// The nodes that may own partitions, store hints and vote on the next layout.
@@ -63,6 +77,8 @@ pub struct Roster {
     pub leaving: Vec<NodeId>,
     /// The nodes that were permanently removed. The cluster rejects them.
     pub removed: Vec<NodeId>,
+    /// The sites, sorted by name. Empty if the cluster has none.
+    pub sites: Vec<Site>,
 }
 
 /// One partition's entry in the cluster layout: its owners, its transfer stage and the layout version that
@@ -127,6 +143,9 @@ pub enum LayoutError {
     /// removed.
     #[error("the members must be distinct and sorted by ID")]
     Members,
+    /// The sites are unsorted or have duplicates.
+    #[error("the sites must be distinct and sorted by name")]
+    Sites,
     /// The layout's version is 0 or `u64::MAX`, or a partition's epoch is later than that version.
     #[error("the layout version is inconsistent with the partition epochs")]
     Version,
@@ -213,7 +232,7 @@ impl Layout {
 
     /// Checks the layout's invariants and returns the layout if they hold.
     pub(crate) fn validate(self) -> Result<Self, LayoutError> {
-        let Roster { members, leaving, removed } = &self.roster;
+        let Roster { members, leaving, removed, sites } = &self.roster;
         if self.depth > MAX_DEPTH || self.splits > MAX_SPLITS.min(self.depth) {
             return Err(LayoutError::Depth);
         }
@@ -238,6 +257,9 @@ impl Layout {
             leaving.iter().all(|id| self.is_member(*id)) && !removed.iter().any(|id| self.is_member(*id));
         if !are_sorted || !is_sorted(leaving) || !is_sorted(removed) || !fits {
             return Err(LayoutError::Members);
+        }
+        if !sites.is_sorted_by(|one, other| one.name < other.name) {
+            return Err(LayoutError::Sites);
         }
         let is_valid_set = |set: &[NodeId]| {
             let known = set.iter().all(|owner| self.is_member(*owner) || self.is_removed(*owner));
@@ -451,12 +473,12 @@ impl Layout {
     pub fn preference_list(&self, partition: PartitionId) -> Vec<NodeId> {
         let Some(assignment) = self.assignment(partition) else { return Vec::new() };
         let owners: Vec<NodeId> = self.read_owners(partition).collect();
-        let zone = |id: NodeId| self.member(id).map(|member| &member.zone);
+        let zone = |id: NodeId| self.member(id).map(|member| (&member.site, &member.zone));
         let zones: Vec<_> = owners.iter().map(|&owner| zone(owner)).collect();
         let others = self.members().iter().filter(|member| !assignment.is_owner(member.id));
         let mut others: Vec<(bool, u64, NodeId)> = others
             .map(|member| {
-                (zones.contains(&Some(&member.zone)), rendezvous_hash(partition, member.id), member.id)
+                (zones.contains(&zone(member.id)), rendezvous_hash(partition, member.id), member.id)
             })
             .collect();
         others.sort_unstable();

@@ -15,6 +15,7 @@ mod layout;
 mod partitioner;
 mod plan;
 mod ring;
+mod site;
 #[doc(hidden)]
 pub mod transfer;
 
@@ -31,3 +32,5 @@ pub use layout::{Layout, LayoutError, Member, ReplicaMove};
 pub use partitioner::{KeyHash, MAX_DEPTH, PartitionId, Partitioner};
 #[doc(hidden)]
 pub use plan::{PlanError, PlanOutput, PlanRequest, plan};
+#[doc(hidden)]
+pub use site::Site;

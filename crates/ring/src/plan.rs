@@ -3,11 +3,11 @@
 //! Its goals, in order of priority, are:
 //!
 //! 1. The owners of a partition are distinct nodes.
-//! 2. The owners are spread across zones as evenly as the zones allow.
+//! 2. The owners are spread across zones as evenly as the zones allow, and each zone has its fair minimum.
 //! 3. Each node's share of the replica positions (Q × N, for Q partitions) is proportional to its weight.
 //! 4. As few replicas as possible move.
 //!
-//! The same request produces the same layout on every machine.
+//! Each [`Site`] is planned by itself, with its own members and replicas. The same request produces the same layout on every machine.
 //!
 //! Random or greedy claims in Cassandra and Riak placed data in ways that surprised users. Here, the whole
 //! plan is computed before any data moves, and [`PlanOutput`] reports the goals that it could not meet.
@@ -25,7 +25,7 @@ use alloc::vec::Vec;
 
 use crate::apportion::{Allocation, apportion};
 use crate::layout::rendezvous_hash;
-use crate::{Layout, LayoutError, MAX_DEPTH, Member, NodeId, PartitionId};
+use crate::{Layout, LayoutError, MAX_DEPTH, Member, NodeId, PartitionId, Site};
 
 /// The input to the placement planner: members, replication factor, partition count and previous layout.
 #[derive(Clone, Copy, Debug)]
@@ -41,13 +41,21 @@ pub struct PlanRequest<'a> {
     ///
     /// It must have the same depth and no transfers in progress.
     pub previous: Option<&'a Layout>,
+    /// The sites, sorted by name, whose replicas add up to N. A member of no such site owns nothing.
+    pub sites: &'a [Site],
 }
 
 impl<'a> PlanRequest<'a> {
     /// Creates a request for a new cluster with `replicas` replicas of each of 2^`depth` partitions.
     #[must_use]
     pub const fn new(members: &'a [Member], replicas: u8, depth: u8) -> Self {
-        Self { members, replicas, depth, previous: None }
+        Self { members, replicas, depth, previous: None, sites: &[] }
+    }
+
+    /// Sets the sites, and N to the sum of their replicas. Has no effect if there are none.
+    #[must_use]
+    pub fn with_sites(self, sites: &'a [Site]) -> Self {
+        if sites.is_empty() { self } else { Self { sites, replicas: Site::total_replicas(sites), ..self } }
     }
 
     /// Sets the current layout, whose assignments are kept where possible.
@@ -96,22 +104,56 @@ pub fn plan(request: &PlanRequest<'_>) -> Result<PlanOutput, PlanError> {
     let mut members = request.members.to_vec();
     members.sort_by_key(|member| member.id);
     validate_request(request, &members)?;
-    let mut planner = Planner::new(request, &members);
-    if let Some(previous) = request.previous {
-        planner.keep_previous(previous);
-        planner.release_excess();
+    let mut owners = vec![Vec::new(); 1 << request.depth];
+    let mut zone_imbalanced = Vec::new();
+    for (group, replicas) in groups(request, &members) {
+        let mut planner = Planner::new(&PlanRequest { replicas, ..*request }, &group);
+        planner.run(request.previous);
+        zone_imbalanced.extend(planner.zone_imbalanced());
+        for (owners, positions) in owners.iter_mut().zip(planner.positions.chunks(replicas.into())) {
+            owners.extend(positions.iter().flatten().map(|index| group[usize::from(*index)].id));
+        }
     }
-    planner.fill();
-    planner.rebalance_zones();
-    let zone_imbalanced = planner.zone_imbalanced();
+    zone_imbalanced.sort_unstable();
+    zone_imbalanced.dedup();
+    if let Some(previous) = request.previous.filter(|_| !request.sites.is_empty()) {
+        keep_order(&mut owners, previous);
+    }
     let version = request.previous.map_or(0, Layout::version) + 1;
-    let positions: Vec<u16> = planner.positions.into_iter().flatten().collect();
+    let index_of = |owner: &NodeId| members.partition_point(|member| member.id < *owner) as u16;
+    let positions: Vec<u16> = owners.iter().flatten().map(index_of).collect();
     let mut layout = Layout::new(version, request.depth, request.replicas, members, &positions)?;
+    layout.roster.sites = request.sites.to_vec();
     layout.splits = request.previous.map_or(0, Layout::splits);
     layout.cluster_version =
         request.previous.map_or(layout.cluster_version, |previous| previous.cluster_version);
     let moved_replicas = request.previous.map_or(0, |previous| layout.moves_since(previous).count());
     Ok(PlanOutput { layout, moved_replicas, zone_imbalanced })
+}
+
+/// Returns the groups of members that are planned separately, each with its number of replicas.
+fn groups(request: &PlanRequest<'_>, members: &[Member]) -> Vec<(Vec<Member>, u8)> {
+    if request.sites.is_empty() {
+        return vec![(members.to_vec(), request.replicas)];
+    }
+    let members_at =
+        |site: &Site| members.iter().filter(|member| member.site == site.name).cloned().collect();
+    request
+        .sites
+        .iter()
+        .filter(|site| site.replicas > 0)
+        .map(|site| (members_at(site), site.replicas))
+        .collect()
+}
+
+/// Restores the previous order of the owners of each partition that keeps them all. A new order would start a transfer.
+fn keep_order(owners: &mut [Vec<NodeId>], previous: &Layout) {
+    for (owners, partition_entry) in owners.iter_mut().zip(&previous.partitions) {
+        let before = partition_entry.entry.read_set();
+        if before.len() == owners.len() && before.iter().all(|owner| owners.contains(owner)) {
+            owners.copy_from_slice(before);
+        }
+    }
 }
 
 fn validate_request(request: &PlanRequest<'_>, members: &[Member]) -> Result<(), PlanError> {
@@ -124,9 +166,11 @@ fn validate_request(request: &PlanRequest<'_>, members: &[Member]) -> Result<(),
     if request.replicas == 0 || members.len() > usize::from(u16::MAX) {
         return Err(LayoutError::Counts.into());
     }
-    let nodes = members.iter().filter(|member| member.weight > 0).count();
-    if nodes < usize::from(request.replicas) {
-        return Err(PlanError::TooFewNodes { nodes, replicas: request.replicas });
+    for (group, replicas) in groups(request, members) {
+        let nodes = group.iter().filter(|member| member.weight > 0).count();
+        if nodes < usize::from(replicas) {
+            return Err(PlanError::TooFewNodes { nodes, replicas });
+        }
     }
     if request.previous.is_some_and(|previous| previous.depth() != request.depth) {
         return Err(PlanError::DepthMismatch);
@@ -149,12 +193,16 @@ fn current_replica_counts(previous: Option<&Layout>, members: &[Member]) -> Vec<
 
 struct Planner<'a> {
     members: &'a [Member],
+    /// Whether the members are those of one site, so that the previous layout also has the owners of other sites.
+    is_site: bool,
     depth: u8,
     replicas: usize,
     /// The zone index of each member.
     zones: Vec<usize>,
     /// The maximum number of owners of one partition in each zone, as low as the zone sizes allow.
     zone_cap: Vec<usize>,
+    /// The minimum number of owners of one partition in each zone: its share rounded down, if it has enough nodes.
+    zone_floor: Vec<usize>,
     /// The per-zone limit on owners of one partition that would apply if every zone had enough nodes.
     ideal_cap: usize,
     quota: Vec<usize>,
@@ -175,9 +223,11 @@ impl<'a> Planner<'a> {
         let zones: Vec<usize> = members.iter().map(zone_of).collect();
         let mut planner = Self {
             members,
+            is_site: !request.sites.is_empty(),
             depth: request.depth,
             replicas,
             zone_cap: vec![0; names.len()],
+            zone_floor: Vec::new(),
             ideal_cap: 0,
             zones,
             quota: vec![0; members.len()],
@@ -188,6 +238,16 @@ impl<'a> Planner<'a> {
         planner.set_zone_caps();
         planner.set_quotas(&current_replica_counts(request.previous, members));
         planner
+    }
+
+    fn run(&mut self, previous: Option<&Layout>) {
+        if let Some(previous) = previous {
+            self.keep_previous(previous);
+            self.release_excess();
+        }
+        self.fill();
+        self.rebalance_zones();
+        self.enforce_zone_floors();
     }
 
     fn partitions(&self) -> usize {
@@ -211,15 +271,14 @@ impl<'a> Planner<'a> {
             cap += 1;
         }
         self.zone_cap = nodes.iter().map(|&nodes| nodes.min(cap)).collect();
+        self.zone_floor = nodes.iter().map(|&nodes| nodes.min(self.replicas / usable)).collect();
     }
 
     fn set_quotas(&mut self, current: &[u64]) {
         let partitions = self.partitions() as u64;
-        let usable = self.zone_cap.iter().filter(|&&cap| cap > 0).count();
-        let floor = self.replicas / usable;
         let zone_allocation = |zone: usize| Allocation {
             weight: self.members_in_zone(zone).map(|index| u64::from(self.members[index].weight)).sum(),
-            min: floor.min(self.zone_cap[zone]) as u64 * partitions,
+            min: self.zone_floor[zone] as u64 * partitions,
             max: self.zone_cap[zone] as u64 * partitions,
             current: self.members_in_zone(zone).map(|index| current[index]).sum(),
         };
@@ -253,8 +312,10 @@ impl<'a> Planner<'a> {
         let index: BTreeMap<NodeId, usize> =
             self.members.iter().enumerate().map(|(index, member)| (member.id, index)).collect();
         for (partition, partition_entry) in previous.partitions.iter().enumerate() {
+            let is_ours = |owner: &&NodeId| !self.is_site || index.contains_key(owner);
+            let owners: Vec<_> = partition_entry.entry.read_set().iter().filter(is_ours).collect();
             // If N has decreased, the last owners are dropped.
-            for (position, owner) in partition_entry.entry.read_set().iter().take(self.replicas).enumerate() {
+            for (position, owner) in owners.into_iter().take(self.replicas).enumerate() {
                 if let Some(&index) = index.get(owner).filter(|&&index| self.quota[index] > 0) {
                     self.assign(partition * self.replicas + position, index);
                 }
@@ -301,11 +362,12 @@ impl<'a> Planner<'a> {
             let candidate = (0..self.members.len())
                 .filter(|&index| self.load[index] < self.quota[index] && !self.owns(index, partition))
                 .min_by_key(|&index| {
-                    let exceeds_cap =
-                        self.owners_in(partition, self.zones[index]) >= self.zone_cap[self.zones[index]];
+                    let zone = self.zones[index];
+                    let owners = self.owners_in(partition, zone);
+                    let crowding = (owners >= self.zone_cap[zone], owners >= self.zone_floor[zone]);
                     // Prefer the node furthest below its quota, measured in thousandths of the quota.
                     let missing = (self.quota[index] - self.load[index]) * 1_000 / self.quota[index];
-                    (exceeds_cap, core::cmp::Reverse(missing), self.tie_breaker(partition, index))
+                    (crowding, core::cmp::Reverse(missing), self.tie_breaker(partition, index))
                 });
             match candidate {
                 Some(index) => self.assign(position, index),
@@ -353,7 +415,7 @@ impl<'a> Planner<'a> {
         let mut first = 0;
         let mut budget = all * 16;
         for position in 0..all {
-            if !self.exceeds_zone_cap(position) {
+            if !self.is_surplus(position) {
                 continue;
             }
             // Resume at the last successful swap, because earlier positions rarely help again.
@@ -370,11 +432,38 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Returns `true` if the zone of the node in this replica slot holds more of the partition's replicas
-    /// than its limit allows.
-    fn exceeds_zone_cap(&self, position: usize) -> bool {
-        let zone = self.positions[position].map(|owner| self.zones[usize::from(owner)]);
-        zone.is_some_and(|zone| self.owners_in(position / self.replicas, zone) > self.zone_cap[zone])
+    /// Returns `true` if the zone of the node in this replica slot exceeds its limit for the partition, or has an owner to spare
+    /// while another zone lacks one.
+    fn is_surplus(&self, position: usize) -> bool {
+        let partition = position / self.replicas;
+        let Some(zone) = self.positions[position].map(|owner| self.zones[usize::from(owner)]) else {
+            return false;
+        };
+        let owners = self.owners_in(partition, zone);
+        owners > self.zone_cap[zone] || owners > self.zone_floor[zone] && self.short_zone(partition).is_some()
+    }
+
+    /// Returns a zone that has fewer than its minimum of the partition's owners.
+    fn short_zone(&self, partition: usize) -> Option<usize> {
+        (0..self.zone_floor.len()).find(|&zone| self.owners_in(partition, zone) < self.zone_floor[zone])
+    }
+
+    /// Gives each zone its minimum where no swap has, because zones have priority over weights.
+    fn enforce_zone_floors(&mut self) {
+        for position in 0..self.positions.len() {
+            let partition = position / self.replicas;
+            let Some(zone) = self.short_zone(partition).filter(|_| self.is_surplus(position)) else {
+                continue;
+            };
+            let spare = self
+                .members_in_zone(zone)
+                .filter(|&index| self.members[index].weight > 0 && !self.owns(index, partition))
+                .min_by_key(|&index| self.load[index] as u64 * 1_000 / u64::from(self.members[index].weight));
+            if let Some(index) = spare {
+                self.unassign(position);
+                self.assign(position, index);
+            }
+        }
     }
 
     fn swap_if_better(&mut self, a: usize, b: usize) -> bool {
@@ -389,9 +478,9 @@ impl<'a> Planner<'a> {
         if here == there || !distinct {
             return false;
         }
-        let before = self.zone_excess(here) + self.zone_excess(there);
+        let before = self.zone_deviation(here) + self.zone_deviation(there);
         self.positions.swap(a, b);
-        if self.zone_excess(here) + self.zone_excess(there) < before {
+        if self.zone_deviation(here) + self.zone_deviation(there) < before {
             return true;
         }
         self.positions.swap(a, b);
@@ -405,9 +494,13 @@ impl<'a> Planner<'a> {
         (0..self.partitions()).filter(over).map(|partition| self.id(partition)).collect()
     }
 
-    fn zone_excess(&self, partition: usize) -> usize {
+    fn zone_deviation(&self, partition: usize) -> usize {
         let zones = 0..self.zone_cap.len();
-        zones.map(|zone| self.owners_in(partition, zone).saturating_sub(self.zone_cap[zone])).sum()
+        let distance = |zone: usize| {
+            let owners = self.owners_in(partition, zone);
+            owners.abs_diff(owners.clamp(self.zone_floor[zone], self.zone_cap[zone]))
+        };
+        zones.map(distance).sum()
     }
 
     fn owner_positions(&self, partition: usize) -> core::ops::Range<usize> {

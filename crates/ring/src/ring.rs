@@ -49,7 +49,7 @@ impl Node {
     }
 
     fn to_member(&self) -> Member {
-        Member { id: self.id(), weight: self.weight, zone: self.zone.clone() }
+        Member { id: self.id(), weight: self.weight, zone: self.zone.clone(), site: String::new() }
     }
 }
 

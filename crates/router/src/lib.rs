@@ -100,7 +100,10 @@ pub struct Router {
     layout: Layout,
     health: BTreeMap<NodeId, Health>,
     hedge_budget: u32,
+    /// The client's site, or its zone if the layout has no sites.
     zone: Option<String>,
+    /// The member whose site or zone that is, if the client has not named one.
+    nearest: Option<NodeId>,
     /// Whether the router sends requests to nodes outside its preferred zone only after a failure.
     is_zone_pinned: bool,
 }
@@ -115,12 +118,20 @@ impl Router {
     /// Creates a router for `layout` that has no latency measurements yet.
     #[must_use]
     pub const fn new(layout: Layout) -> Self {
-        Self { layout, health: BTreeMap::new(), hedge_budget: 0, zone: None, is_zone_pinned: false }
+        Self {
+            layout,
+            health: BTreeMap::new(),
+            hedge_budget: 0,
+            zone: None,
+            nearest: None,
+            is_zone_pinned: false,
+        }
     }
 
-    /// Prefers nodes in `zone`, unless they are much slower than nodes in other zones.
-    pub fn prefer_zone(&mut self, zone: String) {
-        self.zone = Some(zone);
+    /// Stays at the site of the member `node`. Without sites, prefers its zone, unless other zones are much faster.
+    pub fn stay_near(&mut self, node: NodeId) {
+        self.nearest = Some(node);
+        self.zone = self.layout.site_of(node).map(str::to_owned).or(self.zone.take());
         self.is_zone_pinned = false;
     }
 
@@ -130,15 +141,21 @@ impl Router {
     /// A zone may form quorums on its own, in which case another zone may not yet return its writes.
     pub fn pin_zone(&mut self, zone: String) {
         self.zone = Some(zone);
+        self.nearest = None;
         self.is_zone_pinned = true;
     }
 
     fn is_last_resort(&self, node: NodeId) -> bool {
-        self.is_zone_pinned && self.is_remote(node)
+        (self.is_zone_pinned || self.layout.has_sites()) && self.is_remote(node)
+    }
+
+    /// Returns `true` if even a node that must forward a request is preferable, because `node` may lack the client's writes.
+    fn is_at_other_site(&self, node: NodeId) -> bool {
+        self.layout.has_sites() && self.is_remote(node)
     }
 
     fn is_remote(&self, node: NodeId) -> bool {
-        let is_other = |zone: &String| self.layout.member(node).is_none_or(|member| member.zone != *zone);
+        let is_other = |zone: &String| self.layout.site_of(node) != Some(zone);
         self.zone.as_ref().is_some_and(is_other)
     }
 
@@ -152,6 +169,9 @@ impl Router {
     pub fn set_layout(&mut self, layout: Layout) {
         if layout.id() > self.layout.id() {
             self.layout = layout;
+            if let Some(node) = self.nearest {
+                self.stay_near(node);
+            }
         }
     }
 
@@ -174,7 +194,8 @@ impl Router {
                 // which spreads the load.
                 let latency = (u64::BITS - health.latency.leading_zeros()).saturating_sub(health.age(now))
                     + if self.is_remote(node) { REMOTE_ZONE_PENALTY } else { 0 };
-                (health.avoid_until > now, at >= owners, self.is_last_resort(node), latency, at, node)
+                let detour = (self.is_at_other_site(node), at >= owners, self.is_last_resort(node));
+                (health.avoid_until > now, detour, latency, at, node)
             })
             .collect();
         ranked.sort_unstable();
@@ -200,6 +221,7 @@ impl Router {
             let is_owner = self.layout.read_owners(partition).any(|owner| owner == *node);
             (
                 has_failed,
+                !key.is_strict() && self.is_at_other_site(*node),
                 !is_owner,
                 !key.is_strict() && self.is_last_resort(*node),
                 is_slow,
@@ -331,7 +353,7 @@ mod tests {
             (1..=5).map(|id| Member { zone: zone(id), ..Member::new(NodeId(id)) }).collect();
         let request = PlanRequest::new(&members, 5, 4);
         let mut router = Router::new(plan(&request).expect("a plan").layout);
-        router.prefer_zone("near".to_owned());
+        router.stay_near(NodeId(4));
         let all = router.candidates(KeyHash(0), 0);
         assert_eq!(all[0], NodeId(4));
         for node in &all {

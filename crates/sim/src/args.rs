@@ -44,6 +44,9 @@ pub(crate) struct Args {
     /// Run only the check of what a backlog costs on narrow links
     #[arg(long, conflicts_with = "transactions")]
     pub(crate) backlog: bool,
+    /// Run only the check of a cluster with sites
+    #[arg(long, conflicts_with_all = ["transactions", "backlog"])]
+    pub(crate) sites: bool,
     /// Upgrade and downgrade nodes in every run, or with `=false` in none [default: in a quarter of the seeds]
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     pub(crate) mixed_versions: Option<bool>,

@@ -38,7 +38,7 @@ pub use recovery_stats::RecoveryStats;
 pub use restored_value::check_restored_value;
 pub use scenario::Scenario;
 pub use script::check_scripted_histories;
-pub use settings::Settings;
+pub use settings::{Phase, Settings};
 pub use shrink::shrink;
 pub use upgrade_stats::UpgradeStats;
 

@@ -14,7 +14,7 @@ use std::process::ExitCode;
 
 use anyhow::Context;
 use clap::Parser;
-use gramme_sim::{FaultSet, History, Settings, check, report, run_and_check, run_and_check_all};
+use gramme_sim::{FaultSet, History, Phase, Settings, check, report, run_and_check, run_and_check_all};
 
 use crate::args::Args;
 use crate::summary::Summary;
@@ -61,8 +61,8 @@ fn settings(cli: &Args, faults: Option<FaultSet>, seed: u64) -> Settings {
     settings.clients = cli.clients.unwrap_or(settings.clients).max(1);
     settings.keys = cli.keys.unwrap_or(settings.keys).max(1);
     settings.is_mostly_strict = cli.strict;
-    settings.is_transactions_only = cli.transactions;
-    settings.is_backlog_only = cli.backlog;
+    let selected = Phase::ALL.into_iter().zip([cli.transactions, cli.backlog, cli.sites]);
+    settings.only_phase = selected.filter_map(|(phase, is_selected)| is_selected.then_some(phase)).next();
     settings.has_mixed_versions = cli.mixed_versions.unwrap_or(settings.has_mixed_versions);
     settings
 }

@@ -5,8 +5,8 @@ use std::process::ExitCode;
 use gramme_base::plant::{Bug, plant};
 use gramme_sim::check::Invariant;
 use gramme_sim::{
-    Settings, check_premature_drop, check_premature_transfer, check_restored_value, check_scripted_histories,
-    run_and_check_all,
+    Phase, Settings, check_premature_drop, check_premature_transfer, check_restored_value,
+    check_scripted_histories, run_and_check_all,
 };
 
 /// The planted CRDT bugs that random runs must detect, even if a scripted history also does.
@@ -58,8 +58,9 @@ pub(crate) fn run(seeds: u64, operations: u64, only: &str) -> ExitCode {
             .filter(can_matter)
             .map(|settings| Settings {
                 is_mostly_strict,
-                is_transactions_only: bug.description().contains("transactions:"),
-                is_backlog_only: bug.description().contains("backlog:"),
+                only_phase: Phase::ALL
+                    .into_iter()
+                    .find(|phase| bug.description().contains(&format!("{}:", phase.name()))),
                 has_mixed_versions: needs_upgrade || settings.has_mixed_versions,
                 ..*settings
             })

@@ -94,8 +94,7 @@ impl Scenario {
             fault_interval_factor: 1,
             faults: FaultSet::default(),
             is_mostly_strict: false,
-            is_transactions_only: false,
-            is_backlog_only: false,
+            only_phase: None,
             has_mixed_versions: false,
         };
         let mut cluster = Cluster::new(settings);

@@ -14,6 +14,28 @@ pub(crate) const MAX_SHARDS: usize = 4;
 /// The wall-clock time at the start of a run, in microseconds of Unix time.
 pub(crate) const START_TIME_US: u64 = 1_700_000_000_000_000;
 
+/// A phase that starts its own cluster, and can therefore run alone.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Phase {
+    Transactions,
+    Backlog,
+    Sites,
+}
+
+impl Phase {
+    pub const ALL: [Self; 3] = [Self::Transactions, Self::Backlog, Self::Sites];
+
+    /// Returns the name of the phase's option, which also starts the descriptions of its planted bugs.
+    #[must_use]
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Transactions => "transactions",
+            Self::Backlog => "backlog",
+            Self::Sites => "sites",
+        }
+    }
+}
+
 /// The settings of a simulation run. Equal settings always produce exactly the same run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Settings {
@@ -50,10 +72,8 @@ pub struct Settings {
     pub faults: FaultSet,
     /// Whether almost all client operations are replaced by operations on strict keys.
     pub is_mostly_strict: bool,
-    /// Whether the run consists only of the check of transactions.
-    pub is_transactions_only: bool,
-    /// Whether the run consists only of the backlog phase.
-    pub is_backlog_only: bool,
+    /// The only phase of the run, or `None` if it has all.
+    pub only_phase: Option<Phase>,
     /// Whether nodes are upgraded to the test-only next version, and downgraded again.
     pub has_mixed_versions: bool,
 }
@@ -95,8 +115,7 @@ impl Settings {
             large_value_bytes: [1, 1, 1_000, 8_192][rng.random_range(0..4)],
             gc_interval_ms: [500, Limits::DEFAULT.gc_interval_ms][rng.random_range(0..2)],
             is_mostly_strict: false,
-            is_transactions_only: false,
-            is_backlog_only: false,
+            only_phase: None,
             has_mixed_versions: fork(seed, "mixed versions").random_range(0..4) == 0,
         }
     }
@@ -151,11 +170,8 @@ impl Settings {
         if self.is_mostly_strict {
             command += " --strict";
         }
-        if self.is_transactions_only {
-            command += " --transactions";
-        }
-        if self.is_backlog_only {
-            command += " --backlog";
+        if let Some(phase) = self.only_phase {
+            command += &format!(" --{}", phase.name());
         }
         if self.has_mixed_versions != default.has_mixed_versions {
             command += if self.has_mixed_versions { " --mixed-versions" } else { " --mixed-versions=false" };
@@ -200,8 +216,7 @@ impl fmt::Display for Settings {
             fault_interval_factor,
             faults,
             is_mostly_strict,
-            is_transactions_only: _,
-            is_backlog_only: _,
+            only_phase: _,
             has_mixed_versions,
         } = self;
         let versions = if *has_mixed_versions { " with mixed versions" } else { "" };

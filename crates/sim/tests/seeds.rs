@@ -1,7 +1,7 @@
 //! Runs the simulator on a fixed set of seeds. `cargo xtask sim` runs more.
 
 use gramme_sim::{
-    Fault, FaultCounts, RecoveryStats, Settings, UpgradeStats, run_and_check, run_and_check_all,
+    Fault, FaultCounts, Phase, RecoveryStats, Settings, UpgradeStats, run_and_check, run_and_check_all,
 };
 
 #[global_allocator]
@@ -144,7 +144,7 @@ fn regression_seeds_of_transactions_are_linearizable() {
         711_368, 741_419,
     ];
     for seed in found {
-        let settings = Settings { is_transactions_only: true, ..Settings::from_seed(seed, 5_000) };
+        let settings = Settings { only_phase: Some(Phase::Transactions), ..Settings::from_seed(seed, 5_000) };
         let result = run_and_check(settings);
         assert!(result.violations.is_empty(), "{:?}\nreplay: {}", result.violations, settings.command());
     }

@@ -56,6 +56,8 @@ pub enum Timer {
     Provisional,
     /// Send the gets whose replies are late to the replicas that they have not queried yet.
     Hedge,
+    /// Choose the quorums of the requests in site scope again.
+    Site,
     /// Check whether the peers for which requests and locks are waiting still send packets.
     Silence,
     /// The deadline of a client's request for locks.
@@ -127,6 +129,7 @@ impl Timer {
             | Self::VerifyDeadline
             | Self::Provisional
             | Self::Silence
+            | Self::Site
             | Self::Hedge => false,
         }
     }
@@ -167,6 +170,7 @@ impl Timer {
             | Self::WorkerWait
             | Self::VerifyDeadline
             | Self::Provisional
+            | Self::Site
             | Self::Hedge
             | Self::GetRetry(_)
             | Self::GetValue(_)

@@ -302,7 +302,12 @@ impl TestCluster {
             self.http(0).wait_for_status("the first node sees the new node", |status| {
                 status.unassigned_nodes.iter().any(|node| node.id == id && node.state == NodeState::Alive)
             })?;
-            Ok(Change::Add { node: id, zone: self.options.zone(at), weight: DEFAULT_WEIGHT })
+            Ok(Change::Add {
+                node: id,
+                zone: self.options.zone(at),
+                site: String::new(),
+                weight: DEFAULT_WEIGHT,
+            })
         };
         joining.map(add).collect()
     }

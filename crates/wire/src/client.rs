@@ -42,6 +42,9 @@ messages! {
     pub struct GetRing {
         /// The version of the client's current layout, or 0 if it has none.
         pub version: u64,
+        ;
+        /// Whether the client can read sites. Otherwise, the layout has each member's site as its zone.
+        pub knows_sites: bool => SECOND,
     }
 
     /// A node's reply to a client's ring request, with the cluster layout, node addresses and hashing key

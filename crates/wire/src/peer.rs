@@ -9,6 +9,7 @@ mod latency;
 mod lock;
 mod pubsub;
 mod read_reply;
+mod site;
 mod strict;
 
 use bytes::Bytes;
@@ -43,6 +44,7 @@ pub use pubsub::{
     StreamAck, StreamEvent, SubscriptionFilter, SubscriptionKind,
 };
 pub use read_reply::{ReadReply, ReadReplyDecoder};
+pub use site::SiteReport;
 pub use strict::{PartitionBallots, StrictReply, StrictRequest};
 
 use crate::message::{message_enum, messages};
@@ -593,6 +595,7 @@ message_enum! {
         CatchingUp(CatchingUp) = 47,
         Lock(Lock) = 48,
         LockReply(LockReply) = 49,
+        SiteReport(SiteReport) = 50,
     }
 }
 
@@ -626,9 +629,11 @@ impl PeerMessage {
         use TrafficClass::{Background, Control, Foreground, PubSub};
 
         let (class, role) = match self {
-            Self::Heartbeat(_) | Self::DuplicateIdentity(_) | Self::Gossip(_) | Self::Coordination(_) => {
-                (Control, Request)
-            }
+            Self::Heartbeat(_)
+            | Self::DuplicateIdentity(_)
+            | Self::Gossip(_)
+            | Self::Coordination(_)
+            | Self::SiteReport(_) => (Control, Request),
             Self::GetLayout(_)
             | Self::NewLayout(_)
             | Self::LayoutDeltas(_)

@@ -351,6 +351,11 @@ fn peer_messages() -> Vec<PeerMessage> {
             put: put(),
         })),
         coordination(),
+        PeerMessage::SiteReport(gramme_wire::peer::SiteReport {
+            delivered_until_ms: Some(7),
+            covered: vec![NodeId(2)],
+            is_dispensable: true,
+        }),
         PeerMessage::Probe(Probe { sent_at_us: 7, is_echo: true }),
         forward_reply(Ok(done)),
         forward_reply(Err(PutError::Unavailable(quorum_not_met()))),
@@ -627,7 +632,7 @@ fn client_messages() -> Vec<ClientMessage> {
     let receipt = Receipt { acks: 2, primaries: 2, fallbacks: 0, zones: 1, synced: 2 };
     let put_reply = |outcome| ClientMessage::PutReply(PutReply { ring: 1, outcome });
     let mut messages = vec![
-        ClientMessage::GetRing(GetRing { version: 1 }),
+        ClientMessage::GetRing(GetRing { version: 1, knows_sites: false }),
         ClientMessage::RingReply(RingReply {
             cluster: "c".into(),
             placement_key: [7; 32],

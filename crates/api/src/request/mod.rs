@@ -4,6 +4,7 @@ mod index;
 mod lock;
 mod objects;
 mod ring;
+mod site;
 mod status;
 mod watch;
 
@@ -20,10 +21,11 @@ pub use objects::{
     ClientGet, ClientListKeys, ClientPut, Cursor, ExplainResult, ExportPage, GcBlocker, GetResult, KeysPage,
     LeafDigests, PutResult, RangeResult, ReplicaContent, ReplicaInfo,
 };
-pub use ring::MAX_PLAN_CHANGES;
 pub use ring::{
     DataLossReport, PlanChange, PlanCommand, PlanError, PlanNode, PlanView, TransferNode, TransfersView,
 };
+pub use ring::{MAX_PLAN_CHANGES, SiteError};
+pub use site::{GuaranteeChange, GuaranteeEffect, SiteStatus, SiteSummary};
 pub use status::{
     BackgroundStatus, ClusterStatus, ClusterTime, ExchangeProgress, HintBacklog, HostStatus, NodeStatus,
     RecoveringPartition, ScrubProgress,

@@ -2,10 +2,11 @@
 
 use gramme_base::ClusterVersion;
 use gramme_gossip::MemberState;
+use gramme_quorum::MAX_REPLICAS;
 use gramme_ring::change::LayoutId;
-use gramme_ring::{Member, NodeId, PlanError as PlacementError};
+use gramme_ring::{Member, NodeId, PlanError as PlacementError, Site};
 
-use crate::Scope;
+use crate::{GuaranteeChange, Scope, SiteSummary};
 
 /// The maximum number of cluster layout changes that an operator can stage in one plan.
 pub const MAX_PLAN_CHANGES: usize = 4_096;
@@ -28,6 +29,10 @@ pub enum PlanChange {
     Weight(NodeId, u32),
     /// Changes a node's zone.
     Zone(NodeId, String),
+    /// Sets the site of a member that has none.
+    Site(NodeId, String),
+    /// Replaces the list of sites, and sets N to the sum of their replicas.
+    Sites(Vec<Site>),
     /// Changes the replication factor N.
     Replicas(u8),
     /// Splits each partition in two, keeping its owners. A split must be the only change in its plan.
@@ -91,6 +96,9 @@ pub struct PlanView {
     /// The cluster version before and after the staged layout changes.
     pub cluster_version: (ClusterVersion, ClusterVersion),
     pub nodes: Vec<PlanNode>,
+    /// The sites after the staged layout changes.
+    pub sites: Vec<SiteSummary>,
+    pub guarantee_changes: Vec<GuaranteeChange>,
     /// The number of partitions whose owners change under the staged plan.
     pub partitions: usize,
     /// The number of partition replicas that must be copied to new owners.
@@ -130,6 +138,8 @@ pub struct PlanNode {
     pub state: MemberState,
     /// The node's zone after the staged layout changes.
     pub zone: String,
+    /// The node's site after the staged layout changes, or empty if it has none.
+    pub site: String,
     /// The node's weight after the staged layout changes, or 0 if the node leaves.
     pub weight: u32,
     /// The number of partitions that the node currently owns.
@@ -197,6 +207,9 @@ pub enum PlanError {
     /// No valid replica placement exists for the staged layout changes. Nothing was changed.
     #[error("{0}")]
     Impossible(PlacementError),
+    /// The staged layout changes do not fit the sites. Nothing was changed.
+    #[error("{0}; nothing was changed")]
+    Sites(SiteError),
     /// The plan lowers N to `replicas`, which is below a quorum that is stored for `scope`. Nothing was changed.
     #[error(
         "the property {property} of {} is above {replicas}, so requests would fail; nothing was changed. First run \
@@ -297,7 +310,34 @@ pub enum PlanError {
     Busy,
 }
 
-fn describe_scope(scope: &Scope) -> String {
+/// The reason that a plan does not fit the sites.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum SiteError {
+    #[error(
+        "{node} is at the site {site}, which cannot change. Remove the node, and join its machine again as a new one"
+    )]
+    Moved { node: NodeId, site: String },
+    #[error(
+        "{0} needs a site, because the cluster has sites. Add it with `--site`, or list it in the layout file"
+    )]
+    Missing(NodeId),
+    #[error(
+        "{node} is at the site {site}, which does not exist. List the site under [sites] in the layout file"
+    )]
+    Unknown { node: NodeId, site: String },
+    #[error("the site {site} has {replicas} replicas, but only {nodes} nodes with a weight above zero")]
+    TooFewNodes { site: String, replicas: u8, nodes: u8 },
+    #[error(
+        "the sites need distinct names that are not empty, and from 1 to {MAX_REPLICAS} replicas together"
+    )]
+    Invalid,
+    #[error(
+        "the cluster has sites, so N is the sum of their replicas. Change them under [sites] in the layout file"
+    )]
+    ReplicasWithSites,
+}
+
+pub(super) fn describe_scope(scope: &Scope) -> String {
     match &scope.bucket {
         Some(bucket) => format!("the bucket '{}'", String::from_utf8_lossy(bucket)),
         None => format!("the bucket type '{}'", scope.bucket_type),
@@ -305,7 +345,7 @@ fn describe_scope(scope: &Scope) -> String {
 }
 
 /// Returns the arguments with which `gramme props` selects `scope`.
-fn scope_arguments(Scope { bucket_type, bucket }: &Scope) -> String {
+pub(super) fn scope_arguments(Scope { bucket_type, bucket }: &Scope) -> String {
     match bucket {
         Some(bucket) => format!("--type {bucket_type} '{}'", String::from_utf8_lossy(bucket)),
         None => format!("--type {bucket_type}"),

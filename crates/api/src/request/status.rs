@@ -33,6 +33,8 @@ pub struct ClusterStatus {
     /// Whether this node may still have rows of dropped indexes.
     pub is_cleaning_indexes: bool,
     pub node: NodeId,
+    /// The sites by name, if the layout has any.
+    pub sites: Vec<crate::SiteStatus>,
     /// The time of this status on the node's monotonic clock, in microseconds.
     pub monotonic_us: u64,
     /// The same time on the wall clock.
@@ -159,6 +161,7 @@ pub struct NodeStatus {
     pub id: NodeId,
     /// The member's failure domain. Empty if the cluster has no zones.
     pub zone: String,
+    pub site: String,
     /// The member's state, as seen by the queried node. A node always reports itself as alive.
     pub state: MemberState,
     /// The time for which the member has been in `state`, in microseconds.

@@ -26,7 +26,7 @@ pub(crate) fn run(args: &InitArgs) -> anyhow::Result<()> {
     let ca = CertificateAuthority::create(&cluster)?;
     let issued = ca.issue_node(&certificates::own_hosts(&config))?;
     let id = issued.node.context("the issued certificate has no node ID")?;
-    let member = Member { id, zone: args.zone.clone(), weight: args.weight };
+    let member = Member::new(id).with_zone(&args.zone).with_weight(args.weight);
     let layout = initial_layout(&[member], DEFAULT_REPLICAS, args.partitions)?;
     let ring = initial_ring(&cluster, vec![(id, addresses)], layout);
     write_node_files(&config, &Identity::new(&ca, &issued), &ring)?;

@@ -134,10 +134,10 @@ fn print_plan(args: &PlanArgs, view: &[u8], state: PlanState, names: &NodeNames)
 /// Returns the changes that `command` stages, with one change for each node that it names.
 fn requested_changes(command: &PlanCommand) -> Vec<Change> {
     match command {
-        PlanCommand::Add { nodes, zone, weight } => nodes
+        PlanCommand::Add { nodes, zone, site, weight } => nodes
             .iter()
             .cloned()
-            .map(|node| Change::Add { node, zone: zone.clone(), weight: *weight })
+            .map(|node| Change::Add { node, zone: zone.clone(), site: site.clone(), weight: *weight })
             .collect(),
         PlanCommand::Remove { nodes } => nodes.iter().cloned().map(|node| Change::Remove { node }).collect(),
         PlanCommand::ForceRemove { nodes } => {

@@ -9,7 +9,7 @@ use gramme_admin::health::{StopBlocker, stop_blocker};
 use gramme_admin::health_check::{CheckCode, Severity};
 use gramme_admin::names::NodeNames;
 use gramme_admin::plan::format_size;
-use gramme_admin::sanitize::printable_name;
+use gramme_admin::site::{describe_location, status_table};
 use gramme_admin::status::{BackgroundRate, StatusResponse};
 use gramme_config::exit::{UNHEALTHY, exit_error, is_unavailable};
 use gramme_config::time::format_duration;
@@ -109,7 +109,7 @@ fn member_table(status: &StatusResponse) -> Table {
         "http",
         "id",
         "version",
-        "zone",
+        if status.sites.is_empty() { "zone" } else { "site/zone" },
     ];
     table.load_style(presets::NOTHING).set_header(header);
     for node in &status.nodes {
@@ -141,7 +141,7 @@ fn member_table(status: &StatusResponse) -> Table {
             node.http.clone(),
             node.id.clone(),
             status.describe_version(node),
-            printable_name(&node.zone),
+            describe_location(&node.site, &node.zone),
         ]);
     }
     table
@@ -181,8 +181,15 @@ fn render(status: &StatusResponse) -> String {
         .last_backup
         .map(|_| format!("\n{}\n", status.describe_last_backups().join("\n")))
         .unwrap_or_default();
+    let sites = match status.sites.is_empty() {
+        true => String::new(),
+        false => format!(
+            "\n{}\n",
+            NodeNames::from_status(status).replace_ids(&status_table(&status.sites).trim_fmt())
+        ),
+    };
     format!(
-        "{health}cluster {}: N={} R={} W={}, layout version {}, {} partitions, cluster version {}\n{}\n{backup}{notes}",
+        "{health}cluster {}: N={} R={} W={}, layout version {}, {} partitions, cluster version {}\n{}\n{sites}{backup}{notes}",
         status.cluster,
         status.n,
         status.r,

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use gramme_api::{CoordinatorScope, HashedKey};
+use gramme_api::HashedKey;
 use gramme_base::{ClusterVersion, debug_panic, planted};
 use gramme_cluster::{ClusterState, MAX_COPY_AGE_MS, MAX_WRITE_DELAY_MS};
 use gramme_gossip::MemberState;
@@ -189,7 +189,7 @@ pub(super) fn apply_mutation(
     if let Some(complete_at_ms) = params.options.backdate_to_ms {
         new_version.stamp = backdate(local, partition, &object, complete_at_ms, new_version.stamp);
     }
-    let is_for_zone = params.properties.coordinator == CoordinatorScope::Zone;
+    let is_for_zone = params.properties.coordinator.is_per_site();
     let is_large = || object.collection_bytes() >= local.cx.limits.patch_base_bytes;
     let deferred_for = (is_for_zone && is_large()).then_some(dot.actor);
     let freshness = match draft.freshness {
@@ -423,13 +423,12 @@ fn command_context(
 ) -> CommandContext {
     let ShardContext { cx, cluster, .. } = local;
     let partition = hashed_key.partition;
-    let w = params.options.w.resolve(cluster.map.replication_factor(), params.properties.w);
     CommandContext {
         time,
         new_version,
         node: cx.local_id().0,
         freshness,
-        is_replicated: w.is_ok_and(|w| w <= copies.max(1)),
+        is_replicated: params.w <= copies.max(1),
         stable_before_ms: if object.versions().is_empty() { received_before_ms(local, partition) } else { 0 },
         delivered_before_ms: 0,
         ttl: params.properties.policy().ttl,

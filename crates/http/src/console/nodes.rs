@@ -40,7 +40,7 @@ fn transfers(status: &StatusResponse) -> Markup {
 fn members(status: &StatusResponse) -> Markup {
     let count = |value: Option<u64>| value.map_or_else(|| "?".to_owned(), group_digits);
     let size = |value: Option<u64>| value.map_or_else(|| "?".to_owned(), format_bytes);
-    let has_zones = status.nodes.iter().any(|node| !node.zone.is_empty());
+    let has_zones = status.nodes.iter().any(|node| !node.zone.is_empty() || !node.site.is_empty());
     let mut columns = vec![Text("node"), Text("state")];
     columns.extend(has_zones.then_some(Text("zone")));
     columns.extend(["keys", "data", "free disk", "partitions", "coordinates", "lag"].map(Number));
@@ -49,7 +49,7 @@ fn members(status: &StatusResponse) -> Markup {
         @for node in &status.nodes { tr {
             th scope="row" { (node.name) " " small { (node.id) } }
             td { (page::node_state(node.state)) @if node.is_alive_but_ineligible() { ", not quorum-eligible yet" } @if node.degraded.is_some() { ", degraded" } }
-            @if has_zones { td { (node.zone) } }
+            @if has_zones { td { (gramme_admin::site::describe_location(&node.site, &node.zone)) } }
             td.number { (count(node.keys)) }
             td.number { (size(node.bytes)) }
             td.number { (size(node.disk_free_bytes)) }

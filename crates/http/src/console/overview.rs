@@ -78,7 +78,7 @@ fn health_checks(status: &StatusResponse) -> Markup {
             @if !status.healthy && status.quorum_available {
                 p { "Every key still has a quorum of reachable replicas." }
             }
-            (unreachable_zones(status))
+            @if status.sites.is_empty() { (unreachable_zones(status)) } @else { (sites(status)) }
             @for check in problems { p { (health_check(check)) } }
         }
         @if !notes.is_empty() {
@@ -88,6 +88,25 @@ fn health_checks(status: &StatusResponse) -> Markup {
             }
         }
     }
+}
+
+fn sites(status: &StatusResponse) -> Markup {
+    let names = gramme_admin::names::NodeNames::from_status(status);
+    let columns = [
+        Text("site"),
+        Text("up"),
+        Number("replicas"),
+        Text("serves alone"),
+        Text("we have its writes until"),
+    ];
+    let rows = html! { @for site in &status.sites { tr {
+        th scope="row" { (text::name(site.layout.name.as_bytes())) @if site.is_local { " (this site)" } }
+        td { (site.up) " of " (site.layout.members) }
+        td.number { (site.layout.replicas) }
+        td { (site.layout.describe_independence()) }
+        td { @if let Some(received) = &site.received { (names.replace_ids(&received.describe())) } }
+    } } };
+    page::table("Sites", &columns, &rows)
 }
 
 /// Names the zones in which all members are down, each with the age of the oldest write that it may lack.

@@ -52,7 +52,9 @@ fn confirmation(view: &PlanView, names: &NodeNames) -> Option<String> {
     let can_lose_data = |change: &&PlanChange| match change {
         PlanChange::ForceRemove(_) => true,
         PlanChange::Replicas(count) => *count < view.wanted_replicas.0,
+        PlanChange::Sites(_) => view.wanted_replicas.1 < view.wanted_replicas.0,
         PlanChange::Add(_)
+        | PlanChange::Site(..)
         | PlanChange::Remove(_)
         | PlanChange::Revoke(_)
         | PlanChange::Replace { .. }

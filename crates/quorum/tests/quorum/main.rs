@@ -330,6 +330,7 @@ fn old_and_new_owners_are_counted_separately() {
         current: ReplicaSet { owners: vec![A, B, C], required: 2 },
         pending: Some(ReplicaSet { owners: (4..7).map(NodeId).collect(), required: 2 }),
         zones: ZoneRequirement::default(),
+        site: None,
     };
     let mut put = PutFsm::new(&sets(), PutRequirements::default());
     for node in [A, B, C] {
@@ -378,6 +379,7 @@ fn fallback_fills_owner_positions_in_both_sets() {
         current: ReplicaSet { owners: vec![A, B, C], required: 2 },
         pending: Some(ReplicaSet { owners: vec![C, d, e], required: 2 }),
         zones: ZoneRequirement::default(),
+        site: None,
     };
     let mut put = PutFsm::new(&sets, PutRequirements::default());
     put.allow_fallbacks(3);
@@ -419,7 +421,7 @@ fn excluded_reply_does_not_count_toward_quorum() {
 fn new_partition_epoch_resets_acks() {
     let mut put = PutFsm::new(&quorum_sets(2), PutRequirements::default());
     put.on_ack(ack(A));
-    put.restart(&QuorumSets::single(vec![A, B, NodeId(4)], 2));
+    put.restart(&QuorumSets::single(vec![A, B, NodeId(4)], 2), [0; 2]);
     assert!(put.is_pending(A) && put.is_pending(NodeId(4)) && !put.is_pending(C));
     assert_eq!(put.on_ack(ack(A)), PutAction::Wait);
     assert!(is_done(put.on_ack(ack(NodeId(4)))));
@@ -468,7 +470,7 @@ fn put_requires_w_from_both_old_and_new_owners() {
     let current = ReplicaSet { owners: vec![A, B, C], required: 2 };
     let pending = Some(ReplicaSet { owners: vec![B, C, NodeId(4)], required: 2 });
     let mut put = PutFsm::new(
-        &QuorumSets { current, pending, zones: ZoneRequirement::default() },
+        &QuorumSets { current, pending, zones: ZoneRequirement::default(), site: None },
         PutRequirements::default(),
     );
     put.on_ack(ack(A));
@@ -646,6 +648,7 @@ fn receipt_reports_smaller_owner_count_of_both_sets() {
         current: ReplicaSet { owners: vec![A, B], required: 2 },
         pending: Some(ReplicaSet { owners: vec![d, B], required: 2 }),
         zones: ZoneRequirement::default(),
+        site: None,
     };
     let mut put = PutFsm::new(&sets, PutRequirements::default());
     put.allow_fallbacks(4);

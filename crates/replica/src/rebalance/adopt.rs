@@ -123,6 +123,7 @@ impl GlobalStep<'_> {
         cluster.members.on_layout(cx, &mut cluster.peers, &layout);
         let connected = cluster.peers.connected();
         let removed = connected.iter().copied().filter(|peer| layout.is_removed(*peer)).collect();
+        cluster.buckets.set_has_sites(layout.has_sites());
         cluster.map.set_layout(layout);
         removed
     }

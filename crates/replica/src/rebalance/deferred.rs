@@ -86,6 +86,7 @@ fn size(message: &PeerMessage) -> usize {
         | PeerMessage::DuplicateIdentity(_)
         | PeerMessage::Gossip(_)
         | PeerMessage::Coordination(_)
+        | PeerMessage::SiteReport(_)
         | PeerMessage::HintReply(_)
         | PeerMessage::Roots(_)
         | PeerMessage::RootsReply(_)

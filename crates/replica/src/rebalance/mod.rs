@@ -22,6 +22,7 @@ pub(crate) mod consensus;
 pub(crate) mod deferred;
 pub(crate) mod plan;
 pub(crate) mod receiving;
+mod site_plan;
 pub(crate) mod status_poll;
 pub(crate) mod transfers;
 pub(crate) mod unsafe_recovery;

@@ -12,19 +12,22 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use gramme_api::{MAX_PLAN_CHANGES, PlanChange, PlanCommand, PlanError, PlanNode, PlanView, Response};
+use gramme_api::{
+    MAX_PLAN_CHANGES, PlanChange, PlanCommand, PlanError, PlanNode, PlanView, Response, SiteError,
+    SiteSummary,
+};
 use gramme_base::Codec;
 use gramme_gossip::MemberState;
 use gramme_ring::change::{Assignment, LayoutDelta, LayoutId, MAX_SPLITS, PartitionChange, Roster};
 use gramme_ring::{
     Layout, LayoutError, MAX_DEPTH, Member, NodeId, PartitionId, PlanError as PlacementError, PlanOutput,
-    PlanRequest, plan,
+    PlanRequest, Site, plan,
 };
 use gramme_shard::ShardContext;
 use gramme_step::{ClientRequestId, Instant, StepContext, Timer};
 
 use crate::rebalance::consensus::LayoutConsensus;
-use crate::rebalance::upgrade;
+use crate::rebalance::{site_plan, upgrade};
 
 /// How long an operator's submitted layout change waits for consensus before the request fails, in
 /// milliseconds.
@@ -308,13 +311,18 @@ fn validate_change(local: &ShardContext<'_>, change: &PlanChange) -> Option<Plan
             Some(PlanError::NodeStillAlive(*removed))
         }
         // A force-removal can lower N too, but must always be possible.
-        &PlanChange::Replicas(replicas) if replicas < layout.wanted_replication_factor() => {
-            cluster.buckets.all_overrides().into_iter().find_map(|(scope, patch)| {
-                Some(PlanError::QuorumTooLarge { scope, property: patch.quorum_above(replicas)?, replicas })
-            })
-        }
+        &PlanChange::Replicas(replicas) => check_quorums(local, replicas),
+        PlanChange::Sites(sites) => check_quorums(local, Site::total_replicas(sites)),
         _ => None,
     }
+}
+
+/// Returns an error if `replicas` lowers N below a stored quorum.
+fn check_quorums(local: &ShardContext<'_>, replicas: u8) -> Option<PlanError> {
+    let is_lower = (1..local.cluster.map.layout().wanted_replication_factor()).contains(&replicas);
+    local.cluster.buckets.all_overrides().into_iter().filter(|_| is_lower).find_map(|(scope, patch)| {
+        Some(PlanError::QuorumTooLarge { scope, property: patch.quorum_above(replicas)?, replicas })
+    })
 }
 
 /// Returns `true` if all `changes` force-remove nodes or revoke clients.
@@ -381,20 +389,29 @@ impl Target {
         if !lost.is_empty() {
             roster = roster.without(&lost);
         }
-        let wanted_replicas = new_replicas.unwrap_or(layout.wanted_replication_factor());
-        let remaining_replicas = limit_replicas(layout.replication_factor(), &layout.roster().without(&lost));
+        if new_replicas.is_some() && !roster.sites.is_empty() {
+            return Err(PlanError::Sites(SiteError::ReplicasWithSites));
+        }
+        let remaining = layout.roster().without(&lost);
+        let sites = site_plan::planned_sites(&roster, &remaining).map_err(PlanError::Sites)?;
+        let wanted_replicas = match sites.is_empty() {
+            true => new_replicas.unwrap_or(layout.wanted_replication_factor()),
+            false => Site::total_replicas(&roster.sites),
+        };
+        let remaining_replicas = remaining.limit_replicas(layout.replication_factor());
         let replicas = match new_replicas {
             Some(replicas) if replicas != layout.wanted_replication_factor() => replicas,
             // Such a plan adds no owners.
             _ if only_force_removes(changes) => remaining_replicas,
             // Only lost nodes lower N. If other changes leave too few members, the placement fails.
-            _ => limit_replicas(wanted_replicas, &roster).max(remaining_replicas),
+            _ => roster.limit_replicas(wanted_replicas).max(remaining_replicas),
         };
         roster.members.sort_by_key(|member| member.id);
         roster.leaving.sort_unstable();
         let depth = layout.depth();
         let members: Vec<Member> = roster.members.iter().map(|member| roster.as_planned(member)).collect();
-        let request = PlanRequest::new(&members, replicas, depth).with_previous(Some(&previous));
+        let request =
+            PlanRequest::new(&members, replicas, depth).with_sites(&sites).with_previous(Some(&previous));
         let PlanOutput { layout, zone_imbalanced, .. } = plan(&request)?;
         Ok(Self { roster, wanted_replicas, layout, zone_imbalanced: zone_imbalanced.len() })
     }
@@ -407,11 +424,6 @@ impl Target {
             zone_imbalanced: 0,
         }
     }
-}
-
-/// Limits a number of replicas to the number of members that may own partitions.
-fn limit_replicas(replicas: u8, roster: &Roster) -> u8 {
-    roster.eligible_member_count().min(replicas.into()) as u8
 }
 
 fn delta_to(layout: &Layout, target: &Target) -> LayoutDelta {
@@ -482,8 +494,8 @@ fn apply(
         PlanChange::Remove(node) => leave(roster, *node)?,
         PlanChange::Revoke(client) => *roster = roster.without(&[*client].into()),
         PlanChange::Replace { old, new } => {
-            let Member { weight, zone, .. } = member(roster, *old)?.clone();
-            add(roster, Member { id: *new, weight, zone })?;
+            let successor = Member { id: *new, ..member(roster, *old)?.clone() };
+            add(roster, successor)?;
             leave(roster, *old)?;
             *previous = previous.with_node_replaced(*old, *new);
         }
@@ -492,6 +504,14 @@ fn apply(
             roster.leaving.retain(|leaving| leaving != node);
         }
         PlanChange::Zone(node, zone) => member(roster, *node)?.zone.clone_from(zone),
+        PlanChange::Site(node, site) => {
+            let member = member(roster, *node)?;
+            if !member.site.is_empty() && member.site != *site {
+                return Err(PlanError::Sites(SiteError::Moved { node: *node, site: member.site.clone() }));
+            }
+            member.site.clone_from(site);
+        }
+        PlanChange::Sites(sites) => roster.sites = site_plan::sorted(sites).map_err(PlanError::Sites)?,
         PlanChange::Replicas(count) => *replicas = Some(*count),
         PlanChange::ForceRemove(_) | PlanChange::Split | PlanChange::Upgrade => {}
     }
@@ -564,6 +584,7 @@ fn view(local: &ShardContext<'_>, changes: Vec<PlanChange>, target: &Target) -> 
         id: member.id,
         state: if member.id == cx.local_id() { MemberState::Alive } else { cluster.peers.state(member.id) },
         zone: member.zone.clone(),
+        site: member.site.clone(),
         weight: target.roster.as_planned(member).weight,
         before: count(&before, member.id),
         after: count(&after, member.id) << u8::from(is_split),
@@ -592,6 +613,8 @@ fn view(local: &ShardContext<'_>, changes: Vec<PlanChange>, target: &Target) -> 
         partition_count: (1 << layout.depth(), 1 << (layout.depth() + u8::from(is_split))),
         cluster_version: (layout.cluster_version(), layout.cluster_version()),
         nodes: target.roster.members.iter().map(plan_node).collect(),
+        sites: SiteSummary::all(&target.layout, &target.roster),
+        guarantee_changes: site_plan::guarantee_changes(cluster, &target.roster.sites),
         partitions: layout.changes_to(&target.layout).len(),
         moved_replicas,
         bytes: (u128::from(bytes) * moved_replicas as u128 / total_replicas.max(1) as u128) as u64,

@@ -30,6 +30,8 @@ pub(crate) struct StatusPoll {
     clients: Vec<ClientRequestId>,
     next_clients: Vec<ClientRequestId>,
     started_at: Instant,
+    /// The time that the distance of the members adds to the timeouts of the current or last poll, in microseconds.
+    allowance_us: u64,
     /// The in-flight requests of the current poll of all members for their status.
     pending: BTreeSet<RequestId>,
     reports: BTreeMap<NodeId, MemberReport>,
@@ -50,11 +52,13 @@ impl StatusPoll {
         }
         self.clients = std::mem::take(&mut self.next_clients);
         self.started_at = local.cx.now.monotonic;
+        // One round trip is for the poll, and one for the puts that a member awaits.
+        self.allowance_us = 2 * local.cluster.max_round_trip_us();
         let local_id = local.cx.local_id();
         let cluster = local.cluster;
         let alive = cluster.map.others(local_id).filter(|node| cluster.link(*node).is_alive());
         self.pending = request_progress(local, alive.chain([local_id]).collect(), true);
-        local.cx.timers.set(self.started_at + POLL_TIMEOUT_US, Timer::ProgressTimeout);
+        local.cx.timers.set(self.started_at + POLL_TIMEOUT_US + self.allowance_us, Timer::ProgressTimeout);
     }
 
     /// Records a member's progress and health report for the current status poll. Returns the clients to
@@ -78,7 +82,10 @@ impl StatusPoll {
     pub(super) fn finish(&mut self, local: &mut ShardContext<'_>) -> Vec<ClientRequestId> {
         let clients = std::mem::take(&mut self.clients);
         if !clients.is_empty() {
-            local.cx.timers.cancel(self.started_at + POLL_TIMEOUT_US, Timer::ProgressTimeout);
+            local
+                .cx
+                .timers
+                .cancel(self.started_at + POLL_TIMEOUT_US + self.allowance_us, Timer::ProgressTimeout);
             self.pending.clear();
             self.last = (self.started_at, std::mem::take(&mut self.reports));
             self.start(local);
@@ -97,7 +104,9 @@ impl StatusPoll {
     /// The poll must not have started before `since`, the time at which the member entered its current state.
     pub(crate) fn health(&self, node: NodeId, since: Instant, now: Instant) -> Option<&MemberReport> {
         let (started_at, reports) = &self.last;
-        reports.get(&node).filter(|_| *started_at >= since && now.since(*started_at) < REPORT_TTL_US)
+        reports
+            .get(&node)
+            .filter(|_| *started_at >= since && now.since(*started_at) < REPORT_TTL_US + self.allowance_us)
     }
 }
 

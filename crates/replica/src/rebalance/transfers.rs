@@ -107,8 +107,14 @@ impl Transfers {
     }
 
     /// Delays a report of partition transfer progress until the in-flight puts of all shards have finished.
-    fn await_puts(&mut self, cx: &mut StepContext, reply_to: ReplyTo, shard_count: usize) {
-        let deadline = cx.now.monotonic + MAX_REPORT_DELAY_US;
+    fn await_puts(
+        &mut self,
+        cx: &mut StepContext,
+        reply_to: ReplyTo,
+        shard_count: usize,
+        round_trip_us: u64,
+    ) {
+        let deadline = cx.now.monotonic + MAX_REPORT_DELAY_US + round_trip_us;
         self.progress_waiters.insert(reply_to.node, DelayedReport { id: reply_to.id, shard_count, deadline });
         cx.timers.set(deadline, Timer::ReportDeadline);
     }
@@ -232,7 +238,12 @@ impl GlobalStep<'_> {
         if !request.awaits_puts {
             return self.send_progress(reply_to, BTreeSet::new());
         }
-        self.transfers.await_puts(&mut self.shard.cx, reply_to, 1 + self.other_shards.len());
+        self.transfers.await_puts(
+            &mut self.shard.cx,
+            reply_to,
+            1 + self.other_shards.len(),
+            self.cluster.max_round_trip_us(),
+        );
         self.for_each_shard(|_, shard| shard.coordinator.on_get_progress(&mut shard.cx, reply_to));
     }
 

@@ -46,7 +46,7 @@ fn receive_new_property(receiver: &mut Harness) {
     };
     // Replace the version and the empty extension section.
     let old = &properties.records[0];
-    let record = [&[NEXT.0], &old[1..old.len() - 1], &[2, 0, 1, 1]].concat();
+    let record = [&[NEXT.0], &old[1..old.len() - 1], &[3, 0, 0, 1, 1]].concat();
     let message = PeerMessage::Properties(Properties { records: vec![record.into()] });
     receiver.step(Input::Message { from: C, id, message });
     receiver.commit_all();

@@ -17,11 +17,33 @@ struct InboundTransfer {
     /// The old owners from which the partition is transferred, which may include this node.
     from: Vec<NodeId>,
     to: Vec<NodeId>,
-    /// The minimum number of old owners from which this node must copy a partition before its transfer is
-    /// complete.
-    required_sources: usize,
+    /// The thresholds that the sources must meet: one for all old owners, and one for those of each site.
+    required_sources: Vec<RequiredSources>,
     /// The old owners whose data this node has completely and durably received.
     received_from: BTreeSet<NodeId>,
+}
+
+/// The number of old owners that intersects every write quorum of a group of them.
+#[derive(Clone, Debug)]
+struct RequiredSources {
+    owners: Vec<NodeId>,
+    count: usize,
+}
+
+impl RequiredSources {
+    fn new(layout: &Layout, owners: &[NodeId], quorums: fn(usize) -> Quorums) -> Self {
+        // Removed nodes cannot be sources.
+        let surviving = owners.iter().filter(|node| !layout.is_removed(**node)).count();
+        let count = Assignment::required_sources(owners.len(), quorums(owners.len())).min(surviving);
+        Self { owners: owners.to_vec(), count }
+    }
+
+    fn of_transfer(layout: &Layout, assignment: &Assignment) -> Vec<Self> {
+        let sites =
+            layout.site_assignments(assignment).into_iter().filter(|_| !planted!(TransferIgnoresSites));
+        let at_sites = sites.map(|at_site| Self::new(layout, at_site.read_set(), Quorums::of_site));
+        at_sites.chain([Self::new(layout, assignment.read_set(), Quorums::majority)]).collect()
+    }
 }
 
 impl InboundTransfer {
@@ -57,15 +79,11 @@ impl InboundTransfers {
             if to.contains(&local_id) {
                 let before = before.remove(&partition);
                 let same = before.filter(|transfer| transfer.epoch == epoch);
-                // Removed nodes cannot be sources.
-                let surviving = from.iter().filter(|node| !layout.is_removed(**node)).count();
-                let required_sources =
-                    Assignment::required_sources(from.len(), Quorums::majority(from.len())).min(surviving);
                 let new = || InboundTransfer {
                     epoch,
                     from: from.clone(),
                     to: to.clone(),
-                    required_sources,
+                    required_sources: RequiredSources::of_transfer(layout, assignment),
                     received_from: BTreeSet::new(),
                 };
                 self.by_partition.insert(partition, same.unwrap_or_else(new));
@@ -144,11 +162,11 @@ impl InboundTransfers {
                 transfer.received_from.contains(node)
                     || Some(*node) == self.local_id && fenced >= transfer.epoch
             };
-            let taken = transfer.from.iter().filter(|node| has(node)).count();
+            let taken = |owners: &[NodeId]| owners.iter().filter(|node| has(node)).count();
             if planted!(OneSource) {
-                return taken > 0;
+                return taken(&transfer.from) > 0;
             }
-            taken >= transfer.required_sources
+            transfer.required_sources.iter().all(|required| taken(&required.owners) >= required.count)
                 && transfer.from.iter().all(|node| has(node) || !is_available(*node, partition))
         };
         let complete =

@@ -76,7 +76,7 @@ impl TransferTracker {
                 delta.changes.push((partition.prefix, PartitionChange::Cancel));
             } else if all_available_nodes_ready(assignment, &progress, &|node| {
                 is_available(node) && !self.is_ineligible(now, node, partition)
-            }) && assignment.next_stage(Quorums::majority, &progress).is_some()
+            }) && meets_thresholds(layout, assignment, &progress)
             {
                 delta.changes.push((partition.prefix, PartitionChange::Advance));
             }
@@ -112,6 +112,13 @@ impl TransferTracker {
         (!drained.is_empty() && layout.transferring().next().is_none())
             .then(|| layout.roster().without(&drained))
     }
+}
+
+/// Returns `true` if `progress` allows the next stage for the quorums of all owners, and for those within each site.
+fn meets_thresholds(layout: &Layout, assignment: &Assignment, progress: &TransferProgress) -> bool {
+    let can_advance = |at_site: &Assignment| at_site.next_stage(Quorums::of_site, progress).is_some();
+    assignment.next_stage(Quorums::majority, progress).is_some()
+        && (layout.site_assignments(assignment).iter().all(can_advance) || planted!(TransferIgnoresSites))
 }
 
 /// Returns `true` if all of a transfer's new owners are permanently lost and at least one old owner survives.

@@ -397,14 +397,14 @@ impl Worker {
             Some(NativeRequest::Request(request)) => {
                 self.start_native(request, NativeCall::new(connection, id));
             }
-            Some(NativeRequest::Ring) => {
+            Some(NativeRequest::Ring { knows_sites }) => {
                 let layout = Layout::clone(&self.peer_snapshot.layout);
+                let layout = if knows_sites { layout } else { layout.with_sites_as_zones() };
                 let addresses = self.peer_snapshot.addresses.clone();
                 let ring = client::RingReply { layout, addresses, ..self.shared.ring.clone() };
                 let ring = ClientMessage::RingReply(ring);
-                debug_assert_eq!(
-                    ring.required_version(),
-                    ClusterVersion::FIRST,
+                debug_assert!(
+                    knows_sites || ring.required_version() == ClusterVersion::FIRST,
                     "old clients must be able to read the ring"
                 );
                 // If the reply cannot be sent, the client retries.

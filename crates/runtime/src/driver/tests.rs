@@ -809,7 +809,7 @@ fn native_requests(bucket: &str) -> Vec<ClientMessage> {
     let key_range = KeyRange { after: None, is_reversed: false, limit: 1 };
     let index = IndexName::new("default", bucket, "index").expect("a name");
     vec![
-        ClientMessage::GetRing(GetRing { version: 0 }),
+        ClientMessage::GetRing(GetRing { version: 0, knows_sites: false }),
         ClientMessage::GetTime(GetTime {}),
         ClientMessage::Get(Get { key: key(), options: GetOptions::default() }),
         ClientMessage::RangeQuery(RangeQuery { prefix: key(), key_range, options: GetOptions::default() }),

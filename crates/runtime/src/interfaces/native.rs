@@ -20,7 +20,7 @@ pub(crate) enum NativeRequest {
     /// A native client's get, put, range query or watch, to be passed to the node's replica for execution.
     Request(ClientRequest),
     /// A request for the cluster layout and node addresses.
-    Ring,
+    Ring { knows_sites: bool },
     /// A request for the node's wall clock.
     Time,
     /// Another node's request to read all of this node's files.
@@ -85,7 +85,7 @@ pub(crate) fn reject_strict_name(message: &ClientMessage, shared: &Shared) -> Op
 /// Converts a native client's message to a request. Returns `None` for replies, which clients must not send.
 pub(crate) fn parse_request(message: ClientMessage, client: u64, max_value: usize) -> Option<NativeRequest> {
     Some(match message {
-        ClientMessage::GetRing(_) => NativeRequest::Ring,
+        ClientMessage::GetRing(request) => NativeRequest::Ring { knows_sites: request.knows_sites },
         ClientMessage::GetTime(_) => NativeRequest::Time,
         ClientMessage::CheckDisk(_) => NativeRequest::CheckDisk,
         ClientMessage::ReportRepair(report) => NativeRequest::ReportRepair(report.repair),

@@ -27,6 +27,8 @@ pub enum Health {
         last_backup_ms: Option<u64>,
         /// The replication lag of each other member by its ID, or `None` if the lag is unknown.
         lag_ms: BTreeMap<String, Option<u64>>,
+        /// The age of the time until which this site has each other site's writes, or `None` if it is unknown.
+        site_lag_ms: BTreeMap<String, Option<u64>>,
     },
     /// The node did not produce its status in time.
     #[default]
@@ -42,9 +44,9 @@ impl LastHealth {
     pub(super) fn update(&self, current: Health) -> Health {
         let mut last = self.0.lock();
         match (current, &mut *last) {
-            (Health::Unresponsive, Health::Known { reported, lag_ms, .. }) => {
+            (Health::Unresponsive, Health::Known { reported, lag_ms, site_lag_ms, .. }) => {
                 // The last values could be too low by now.
-                for lag in lag_ms.values_mut() {
+                for lag in lag_ms.values_mut().chain(site_lag_ms.values_mut()) {
                     *lag = None;
                 }
                 reported.retain(|code| *code != CheckCode::NodeUnresponsive);
@@ -63,6 +65,11 @@ impl From<StatusResponse> for Health {
             reported: status.checks.iter().map(|check| check.code).collect(),
             last_backup_ms: status.last_backup.map(|backup| backup.started_at_ms),
             lag_ms: peers.map(|node| (node.id.clone(), node.replication_lag_ms)).collect(),
+            site_lag_ms: status
+                .sites
+                .iter()
+                .filter_map(|site| Some((site.layout.name.clone(), site.received.as_ref()?.lag_ms)))
+                .collect(),
         }
     }
 }
@@ -71,7 +78,7 @@ impl Collector for Health {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
         const UNRESPONSIVE: &[CheckCode] = &[CheckCode::NodeUnresponsive];
         let (known, reported) = match self {
-            Self::Known { reported, last_backup_ms, lag_ms } => {
+            Self::Known { reported, last_backup_ms, lag_ms, site_lag_ms } => {
                 let help = "Unix time at which the cluster's last complete backup started, or 0 if none is recorded.";
                 let gauge = encoder.encode_descriptor(
                     "last_backup_timestamp_seconds",
@@ -80,7 +87,11 @@ impl Collector for Health {
                     MetricType::Gauge,
                 )?;
                 ConstGauge::new(last_backup_ms.unwrap_or(0) as f64 / 1e3).encode(gauge)?;
-                encode_lag(&mut encoder, lag_ms)?;
+                let help =
+                    "Age of this node's oldest write that the peer may lack, or infinity if it is unknown.";
+                encode_lag(&mut encoder, "replication_lag_seconds", help, "peer", lag_ms)?;
+                let help = "Age of the oldest write of the other site that this site may lack, or infinity if it is unknown.";
+                encode_lag(&mut encoder, "site_lag_seconds", help, "site", site_lag_ms)?;
                 (CheckCode::ALL, reported.as_slice())
             }
             Self::Unresponsive => (UNRESPONSIVE, UNRESPONSIVE),
@@ -99,11 +110,16 @@ impl Collector for Health {
     }
 }
 
-fn encode_lag(encoder: &mut DescriptorEncoder<'_>, lag_ms: &BTreeMap<String, Option<u64>>) -> fmt::Result {
-    let help = "Age of this node's oldest write that the peer may lack, or infinity if it is unknown.";
-    let mut family = encoder.encode_descriptor("replication_lag_seconds", help, None, MetricType::Gauge)?;
-    for (peer, lag) in lag_ms {
-        let labels = [("peer", peer.as_str())];
+fn encode_lag(
+    encoder: &mut DescriptorEncoder<'_>,
+    name: &str,
+    help: &str,
+    label: &'static str,
+    lag_ms: &BTreeMap<String, Option<u64>>,
+) -> fmt::Result {
+    let mut family = encoder.encode_descriptor(name, help, None, MetricType::Gauge)?;
+    for (value, lag) in lag_ms {
+        let labels = [(label, value.as_str())];
         let labels = labels.as_slice();
         let seconds = lag.map_or(f64::INFINITY, |ms| ms as f64 / 1e3);
         ConstGauge::new(seconds).encode(family.encode_family(&labels)?)?;

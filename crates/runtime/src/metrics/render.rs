@@ -224,7 +224,12 @@ mod tests {
         requests.record_stall("timer".to_owned());
         requests.record_unsupported_command("eval".to_owned());
         let lag_ms = [("0000000000000002".to_owned(), Some(1_500))].into();
-        let health = Health::Known { reported: vec![CheckCode::NodeDown], last_backup_ms: None, lag_ms };
+        let health = Health::Known {
+            reported: vec![CheckCode::NodeDown],
+            last_backup_ms: None,
+            lag_ms,
+            site_lag_ms: [("north".to_owned(), None)].into(),
+        };
         encode_text(&requests, sample_metrics(), health).expect("the metrics are encoded")
     }
 
@@ -397,6 +402,7 @@ mod tests {
             reported,
             last_backup_ms: Some(7_000),
             lag_ms: [].into(),
+            site_lag_ms: [].into(),
         };
         for (health, expected) in [
             (known(vec![CheckCode::DiskFull]), vec!["disk-full"]),

@@ -72,7 +72,7 @@ impl Cluster {
     /// Runs the backlog phase for a quarter of all seeds, and adds its violations to this run.
     pub(super) fn assert_backlog_is_sent_once(&mut self) {
         let mut rng = fork(self.settings.seed, "backlog");
-        if rng.random_range(0..4) > 0 && !self.settings.is_backlog_only {
+        if rng.random_range(0..4) > 0 && self.settings.only_phase.is_none() {
             return;
         }
         let outage =

@@ -26,6 +26,7 @@ mod race;
 mod ring;
 mod sequential;
 mod sessions;
+mod sites;
 mod slowdown;
 mod split_brain;
 mod strict;
@@ -64,7 +65,7 @@ use crate::history::{BucketKind, History, KeyRecord, RuntimeViolation};
 use crate::network::{Network, Packet};
 use crate::random::{Rng, fork};
 use crate::recovery_stats::RecoveryStats;
-use crate::settings::{MAX_SHARDS, Settings, partitioner};
+use crate::settings::{MAX_SHARDS, Phase, Settings, partitioner};
 
 /// The maximum number of events at one simulated instant. Exceeding it indicates a busy loop in a node.
 const MAX_EVENTS_PER_INSTANT: u64 = 1_000_000;
@@ -256,12 +257,12 @@ const CLOCK_RESOLUTION_US: u64 = 1_000;
 #[must_use]
 pub fn run(settings: Settings) -> Outcome {
     let mut cluster = Cluster::new(settings);
-    if settings.is_transactions_only {
-        cluster.assert_transactions();
-        return cluster.outcome();
-    }
-    if settings.is_backlog_only {
-        cluster.assert_backlog_is_sent_once();
+    if let Some(phase) = settings.only_phase {
+        match phase {
+            Phase::Transactions => cluster.assert_transactions(),
+            Phase::Backlog => cluster.assert_backlog_is_sent_once(),
+            Phase::Sites => cluster.assert_sites_serve_alone(),
+        }
         return cluster.outcome();
     }
     if settings.operations > 0 {
@@ -278,6 +279,7 @@ pub fn run(settings: Settings) -> Outcome {
         cluster.assert_transactions();
         cluster.assert_concurrent_layers_merge();
         cluster.assert_backlog_is_sent_once();
+        cluster.assert_sites_serve_alone();
         cluster.assert_watchers_are_woken();
     }
     cluster.assert_available();

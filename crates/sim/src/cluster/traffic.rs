@@ -329,6 +329,10 @@ impl Cluster {
         };
         let since = first.map_or(pending.at, |write| write.sent);
         let (min, _) = self.history.replicas_between(since, self.now);
+        // At a site with an even number of owners, half can suffice.
+        let newest = self.layouts.values().next_back().unwrap_or(&self.layout);
+        let sites = newest.roster().sites.iter().filter(|site| site.replicas > 0);
+        let min = sites.map(|site| (site.replicas - 1) | 1).min().unwrap_or(min);
         if !self.check_feature_response(pending, response)
             && let Some(description) = clients::protocol_violation(&pending.request, response, min)
         {

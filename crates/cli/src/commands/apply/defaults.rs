@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use crate::http_client::{HttpClient, HttpRequest};
 
 /// The properties that depend on the topology. They mean the same for every type except `strict`, which has none of them.
-const NAMES: [&str; 6] = ["r", "w", "pr", "pw", "sloppy", "coordinator"];
+const NAMES: [&str; 7] = ["r", "w", "pr", "pw", "zones", "sloppy", "coordinator"];
 
 /// The values of some properties, by name.
 #[derive(Debug, Default, Deserialize, Serialize)]
@@ -72,14 +72,23 @@ impl Defaults {
     }
 
     /// Returns the changes that give every bucket type these properties.
-    pub(super) fn difference(&self, client: &HttpClient) -> anyhow::Result<Vec<TypeChange>> {
+    ///
+    /// If the file `has_sites`, they replace the properties with which a type has imitated sites. Its numbers would never be
+    /// lowered, so the failure of one node would stop an isolated site.
+    pub(super) fn difference(&self, client: &HttpClient, has_sites: bool) -> anyhow::Result<Vec<TypeChange>> {
         let mut changes = Vec::new();
-        if self.0.is_empty() {
+        if self.0.is_empty() && !has_sites {
             return Ok(changes);
         }
         for &bucket_type in BucketType::ALL.iter().filter(|each| **each != BucketType::Strict) {
             let current: Body<Self> = client.get_json(&path(bucket_type))?;
-            let mut changed = self.0.clone();
+            let text = |value: &str| Setting::Text(value.to_owned());
+            let mut changed = BTreeMap::new();
+            if has_sites && current.props.0.get("coordinator") == Some(&text("zone")) {
+                let replaced = [("coordinator", "site"), ("r", "quorum"), ("w", "quorum")];
+                changed.extend(replaced.map(|(name, value)| (name.to_owned(), text(value))));
+            }
+            changed.extend(self.0.clone());
             changed.retain(|name, setting| current.props.0.get(name) != Some(setting));
             if !changed.is_empty() {
                 changes.push(TypeChange { bucket_type, changed: Self(changed) });

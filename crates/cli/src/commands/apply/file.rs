@@ -8,7 +8,7 @@ use std::fs::File;
 use std::io::{self, Read};
 use std::path::Path;
 
-use anyhow::{anyhow, ensure};
+use anyhow::{anyhow, bail, ensure};
 use gramme_admin::names::NodeNames;
 use gramme_admin::ring::RingResponse;
 use gramme_admin::ring_change::{Change, default_weight};
@@ -20,11 +20,13 @@ use super::defaults::Defaults;
 const MAX_FILE_BYTES: usize = 1 << 20;
 const QUOTE_HINT: &str = r#" (put a name with dots in quotes: "n1.example.com" = {})"#;
 
-/// The desired members, replication factor and default quorums.
+/// The desired members, replicas and default quorums.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct LayoutFile {
-    replicas: u8,
+    replicas: Option<u8>,
+    #[serde(default)]
+    sites: BTreeMap<String, SiteEntry>,
     /// The members by name or ID. TOML rejects a repeated key.
     members: BTreeMap<String, Placement>,
     #[serde(default)]
@@ -33,7 +35,15 @@ pub(super) struct LayoutFile {
 
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
+struct SiteEntry {
+    replicas: u8,
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
 struct Placement {
+    #[serde(default)]
+    site: String,
     #[serde(default)]
     zone: String,
     #[serde(default = "default_weight")]
@@ -70,14 +80,66 @@ impl LayoutFile {
                 if has_unquoted_dot(text) { QUOTE_HINT } else { "" }
             )
         })?;
-        let owners = file.members.values().filter(|member| member.weight > 0).count();
-        ensure!(
-            (1..=owners).contains(&usize::from(file.replicas)),
-            "replicas must be from 1 to the number of members with a weight above 0, which is {owners}"
-        );
-        let defaults =
-            file.defaults.validated(file.replicas).map_err(|error| anyhow!("defaults: {error}"))?;
+        let replicas = file.check_replicas()?;
+        let defaults = file.defaults.validated(replicas).map_err(|error| anyhow!("defaults: {error}"))?;
         Ok(Self { defaults, ..file })
+    }
+
+    /// Checks that the members can hold the replicas, and returns N.
+    fn check_replicas(&self) -> anyhow::Result<u8> {
+        let owners_at = |site: &str| {
+            self.members.values().filter(|member| member.weight > 0 && member.site == site).count()
+        };
+        for (name, Placement { site, .. }) in &self.members {
+            ensure!(
+                self.sites.is_empty() || !site.is_empty(),
+                "{name} needs a site, because the file has [sites]"
+            );
+            ensure!(
+                site.is_empty() || self.sites.contains_key(site),
+                "{name} is at {site}, which is not under [sites]"
+            );
+        }
+        for (name, &SiteEntry { replicas }) in &self.sites {
+            let owners = owners_at(name);
+            ensure!(
+                usize::from(replicas) <= owners,
+                "the replicas of {name} must not exceed its members with a weight above 0, which are {owners}"
+            );
+        }
+        match (self.replicas, self.sites.is_empty()) {
+            (None, true) => bail!("missing field `replicas`, or a table [sites]"),
+            (Some(_), false) => bail!("[sites] replaces `replicas`; remove that line"),
+            (Some(replicas), true) => {
+                let owners = owners_at("");
+                ensure!(
+                    (1..=owners).contains(&usize::from(replicas)),
+                    "replicas must be from 1 to the number of members with a weight above 0, which is {owners}"
+                );
+                Ok(replicas)
+            }
+            (None, false) => {
+                let replicas = total_replicas(&self.site_replicas());
+                ensure!(replicas > 0, "at least one site must have replicas");
+                Ok(replicas)
+            }
+        }
+    }
+
+    fn site_replicas(&self) -> BTreeMap<String, u8> {
+        self.sites.iter().map(|(name, site)| (name.clone(), site.replicas)).collect()
+    }
+
+    pub(super) fn has_sites(&self) -> bool {
+        !self.sites.is_empty()
+    }
+
+    /// Returns the change that sets the replicas in the file.
+    pub(super) fn set_replicas(&self) -> Change {
+        self.replicas.map_or_else(
+            || Change::SetSites { replicas: self.site_replicas() },
+            |n| Change::SetReplicas { n },
+        )
     }
 
     /// Returns `true` if the file has an entry with exactly this name or ID.
@@ -94,6 +156,12 @@ impl LayoutFile {
         names: &NodeNames,
         removed_names: &BTreeSet<String>,
     ) -> anyhow::Result<Vec<Change>> {
+        if !ring.sites.is_empty() && !self.has_sites() {
+            return Err(exit_error(
+                USAGE,
+                "the cluster has sites, but the file has no [sites]; nothing was changed",
+            ));
+        }
         let mut ids = Vec::new();
         let mut missing = Vec::new();
         let mut changes = Vec::new();
@@ -118,11 +186,17 @@ impl LayoutFile {
             return Err(missing_nodes_error(&missing.join(", "), &unlisted, names));
         }
         changes.extend(unlisted.into_iter().map(|id| Change::Remove { node: id.to_owned() }));
-        if ring.n != self.replicas || ring.wanted_n != self.replicas {
-            changes.push(Change::SetReplicas { n: self.replicas });
+        let replicas = self.replicas.unwrap_or_else(|| total_replicas(&self.site_replicas()));
+        if ring.n != replicas || ring.wanted_n != replicas || ring.sites != self.site_replicas() {
+            changes.push(self.set_replicas());
         }
         Ok(changes)
     }
+}
+
+/// Returns the replicas of all `sites` together.
+pub(super) fn total_replicas(sites: &BTreeMap<String, u8>) -> u8 {
+    sites.values().fold(0, |total, replicas| total.saturating_add(*replicas))
 }
 
 impl Placement {
@@ -130,15 +204,17 @@ impl Placement {
     fn difference(&self, id: &str, ring: &RingResponse) -> Vec<Change> {
         let node = id.to_owned();
         let zone = self.zone.clone();
+        let site = self.site.clone();
         let weight = self.weight;
         let Some(member) = ring.members.iter().find(|member| member.id == id) else {
-            return vec![Change::Add { node, zone, weight }];
+            return vec![Change::Add { node, zone, site, weight }];
         };
+        let set_site = (member.site != site).then(|| Change::SetSite { node: node.clone(), site });
         let set_zone = (member.zone != zone).then(|| Change::SetZone { node: node.clone(), zone });
         // Setting the weight also ends a removal.
         let set_weight =
             (member.weight != weight || member.leaving).then_some(Change::SetWeight { node, weight });
-        set_zone.into_iter().chain(set_weight).collect()
+        set_site.into_iter().chain(set_zone).chain(set_weight).collect()
     }
 }
 
@@ -215,12 +291,14 @@ mod tests {
         let member = |id: &str| RingMember {
             id: id.to_owned(),
             zone: String::new(),
+            site: String::new(),
             weight: 100,
             addresses: None,
             leaving: id == "c",
             partitions: 0,
         };
         let ring = RingResponse {
+            sites: BTreeMap::new(),
             generation: 1,
             version: 1,
             n: 1,
@@ -241,6 +319,18 @@ mod tests {
 
     const NAMES: [&str; 4] = ["n1", "n2", "n3", "n4"];
     const CURRENT: &str = "replicas = 1\n[members]\nn1 = {}\nn2 = {}\n";
+
+    const SITES: &str = "[sites]\na = { replicas = 1 }\nb = { replicas = 0 }\n[members]\nn1 = { site = 'a' }\nn2 = { site = 'b' }\n";
+
+    #[test]
+    fn file_with_sites_converts_cluster() {
+        let expected = json!([
+            { "set_site": { "node": "a", "site": "a" } },
+            { "set_site": { "node": "b", "site": "b" } },
+            { "set_sites": { "replicas": { "a": 1, "b": 0 } } },
+        ]);
+        assert_eq!(difference(SITES, NAMES).expect("valid"), expected);
+    }
 
     #[test]
     fn leaving_and_unassigned_nodes_are_no_difference() {
@@ -305,7 +395,13 @@ mod tests {
     #[test]
     fn invalid_file_is_rejected() {
         for (text, expected) in [
-            (String::new(), "missing field `replicas`"),
+            (String::new(), "missing field `members`"),
+            (CURRENT.replace("replicas = 1", ""), "missing field `replicas`"),
+            (format!("replicas = 1\n{SITES}"), "[sites] replaces `replicas`"),
+            (SITES.replace("site = 'b'", ""), "n2 needs a site"),
+            (SITES.replace("site = 'b'", "site = 'B'"), "n2 is at B, which is not under [sites]"),
+            (SITES.replace("= 1", "= 2"), "the replicas of a must not exceed"),
+            (SITES.replace("= 1", "= 0"), "at least one site"),
             (CURRENT.replace("replicas", "replica"), "unknown field `replica`"),
             (format!("{CURRENT}n3 = {{ zones = 'a' }}"), "line 5: unknown field `zones`"),
             (format!("{CURRENT}n1 = {{}}"), "line 5: duplicate key"),
@@ -314,7 +410,7 @@ mod tests {
             (CURRENT.replace("= 1", "= 3"), "replicas must be"),
             (format!("{CURRENT}[defaults]\nw = 2"), "w: "),
             (format!("{CURRENT}[defaults]\nr = -1"), "line 6: expected a number"),
-            (format!("{CURRENT}[defaults]\ncoordinator = 'site'"), "expected cluster, zone or any"),
+            (format!("{CURRENT}[defaults]\ncoordinator = 'rack'"), "expected cluster, site, zone or any"),
             (format!("{CURRENT}[defaults]\nttl = 1"), "with `gramme props`"),
         ] {
             let error = difference(&text, NAMES).expect_err("the file is invalid").to_string();

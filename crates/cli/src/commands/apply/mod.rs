@@ -15,12 +15,12 @@ use std::time::{Duration, Instant};
 
 use gramme_admin::names::NodeNames;
 use gramme_admin::plan::PlanResponse;
-use gramme_admin::ring::{LayoutVersion, RingResponse};
+use gramme_admin::ring::{LayoutVersion, RingMember, RingResponse};
 use gramme_admin::ring_change::{ApplyRequest, Change, Changes};
 use gramme_config::exit::{REJECTED, USAGE, exit_error, is_unavailable, map_message, unavailable_error};
 use gramme_config::time::format_duration;
 
-use self::file::{LayoutFile, node_ids};
+use self::file::{LayoutFile, node_ids, total_replicas};
 use crate::cli::ApplyArgs;
 use crate::http_client::{HttpClient, HttpRequest, PREVIEW_PATH, parse_json};
 use crate::logging;
@@ -48,7 +48,7 @@ pub(super) fn run(args: &ApplyArgs, client: &HttpClient, names: &mut NodeNames) 
     }
     let started_at = Instant::now();
     let (defaults, outcome) = retry(args, started_at, names, |names| {
-        Ok((file.defaults.difference(client)?, attempt(args, &file, client, names)?))
+        Ok((file.defaults.difference(client, file.has_sites())?, attempt(args, &file, client, names)?))
     })?;
     if defaults.is_empty() {
         return Ok(outcome);
@@ -132,11 +132,17 @@ fn attempt(
         if ring.partitions_transferring > 0 || plan.partitions_moved == 0 {
             return Ok(Outcome::Unchanged(view));
         }
-        changes.push(Change::SetReplicas { n: ring.n });
+        changes.push(file.set_replicas());
     }
     // A cluster that has lost no member has never had more replicas than now.
     let replicas = if ring.removed.is_empty() { ring.n } else { ring.wanted_n };
-    let options = missing_options(args, &changes, replicas, names);
+    let mut options = missing_options(args, &changes, replicas, names);
+    options.extend(
+        dependent_sites(&ring, &changes)
+            .filter(|site| !args.dependent_site.contains(site))
+            .map(|site| format!("--dependent-site {site}")),
+    );
+    let options = options.join(" ");
     if !options.is_empty() {
         return Ok(Outcome::Unconfirmed { view: preview(client, changes)?, options });
     }
@@ -157,20 +163,37 @@ fn attempt(
     Err(reason.map_or_else(|| response.error(), |reason| unavailable_error(REJECTED, reason)))
 }
 
+/// Returns the sites that stay in the cluster, but lose all their replicas through `changes`.
+fn dependent_sites<'a>(ring: &'a RingResponse, changes: &'a [Change]) -> impl Iterator<Item = &'a String> {
+    let has_replicas = |site: &str| {
+        let is_at_site =
+            |member: &&RingMember| member.site == site || member.site.is_empty() && member.zone == site;
+        ring.members.iter().filter(is_at_site).any(|member| member.partitions > 0)
+    };
+    let planned = changes
+        .iter()
+        .filter_map(|change| if let Change::SetSites { replicas } = change { Some(replicas) } else { None });
+    planned
+        .flatten()
+        .filter(move |(site, replicas)| **replicas == 0 && has_replicas(site))
+        .map(|(site, _)| site)
+}
+
 /// Returns the options that `args` lacks to allow `changes` in a cluster with `replicas` replicas.
-fn missing_options(args: &ApplyArgs, changes: &[Change], replicas: u8, names: &NodeNames) -> String {
+fn missing_options(args: &ApplyArgs, changes: &[Change], replicas: u8, names: &NodeNames) -> Vec<String> {
+    let lower_to =
+        |n: u8| (n < replicas && args.lower_replicas != Some(n)).then(|| format!("--lower-replicas {n}"));
     let missing = changes.iter().filter_map(|change| match change {
         Change::Remove { node } => {
             // A name that several nodes share is not replaced, so it allows no removal.
             let name = names.replace_ids(node);
             (!args.remove.contains(node) && !args.remove.contains(&name)).then(|| format!("--remove {name}"))
         }
-        Change::SetReplicas { n } if *n < replicas && args.lower_replicas != Some(*n) => {
-            Some(format!("--lower-replicas {n}"))
-        }
+        Change::SetReplicas { n } => lower_to(*n),
+        Change::SetSites { replicas } => lower_to(total_replicas(replicas)),
         _ => None,
     });
-    missing.collect::<Vec<_>>().join(" ")
+    missing.collect()
 }
 
 /// Describes a rejected commit that can succeed later. The node's `message` has advice for staged plans, and counts
@@ -215,7 +238,7 @@ mod tests {
             names.add(id, name);
         }
         let remove = |id: &str| Change::Remove { node: id.to_owned() };
-        missing_options(args, &[remove("a"), remove("b"), Change::SetReplicas { n }], 3, &names)
+        missing_options(args, &[remove("a"), remove("b"), Change::SetReplicas { n }], 3, &names).join(" ")
     }
 
     #[test]

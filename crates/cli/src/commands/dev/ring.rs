@@ -52,7 +52,7 @@ pub(crate) fn add(directory: Option<&Path>, zone: &str, weight: u32) -> anyhow::
             .as_bytes(),
     )?;
     dev.wait_until_seen(&id, NodeList::Unassigned)?;
-    change(&client, &Change::Add { node: id, zone: zone.to_owned(), weight })?;
+    change(&client, &Change::Add { node: id, zone: zone.to_owned(), site: String::new(), weight })?;
     wait_until_stable(&client)?;
     write_stdout(format!("{} has received its partitions\n", spec.name).as_bytes())
 }
