@@ -216,13 +216,16 @@ pub(crate) enum Command {
 pub(crate) struct DevArgs {
     #[command(subcommand)]
     pub(crate) command: Option<DevCommand>,
-    /// The number of nodes in a new cluster (default: 3, or 2 per zone)
+    /// The number of nodes in a new cluster (default: 3, or 2 per site or zone)
     #[arg(long, value_parser = clap::value_parser!(u16).range(1..=200))]
     pub(crate) nodes: Option<u16>,
     /// The zones to divide the nodes among, such as north,south. With two zones, N, R and W are set so that
     /// both stay available during a network partition
     #[arg(long, value_name = "NAMES", value_delimiter = ',')]
     pub(crate) zones: Vec<String>,
+    /// The sites to divide the nodes among, such as north,south. Each has up to three replicas, and can serve alone
+    #[arg(long, value_name = "NAMES", value_delimiter = ',', conflicts_with = "zones")]
+    pub(crate) sites: Vec<String>,
     /// The cluster's directory; a cluster already in it is restarted (default: a temporary directory, deleted
     /// on exit)
     #[arg(long)]
@@ -255,6 +258,9 @@ pub(crate) enum DevCommand {
         /// The node's failure zone. The replicas of a key are spread across zones
         #[arg(long, default_value = "")]
         zone: String,
+        /// The node's site, which is required if the cluster has sites
+        #[arg(long, default_value = "")]
+        site: String,
         /// The node's capacity relative to the other nodes
         #[arg(long, default_value_t = DEFAULT_WEIGHT)]
         weight: u32,
@@ -269,7 +275,7 @@ pub(crate) enum DevCommand {
     ///
     /// Clients can still reach every node. Network partitions accumulate until you run `gramme dev heal`.
     Isolate {
-        /// The nodes or zones to isolate, such as `n3 n4` or `south`
+        /// The nodes, sites or zones to isolate, such as `n3 n4` or `south`
         #[arg(required = true)]
         names: Vec<String>,
         /// The cluster's directory (default: the cluster that was started last)
@@ -383,7 +389,7 @@ pub(crate) struct PlanArgs {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum PlanCommand {
-    /// Bring the members, zones, weights, number of replicas and default quorums to the state in a file
+    /// Bring the members, sites, zones, weights, number of replicas and default quorums to the state in a file
     ///
     /// Waits until all listed nodes have joined, commits the whole difference as one plan, and prints it. Removing a
     /// member needs --remove, and lowering the number of replicas needs --lower-replicas. No node is ever force-removed.

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use gramme_api::{Access, LEAF_BITS, Role, SigningKeys};
-use gramme_ring::{Layout, Member, NodeId, PlanRequest, plan};
+use gramme_ring::{Layout, Member, NodeId, PlanRequest, Site, plan};
 use gramme_storage::raw::{EngineKind, Options, Store};
 use gramme_transport::{CertificateAuthority, IssuedCertificate};
 use gramme_wire::client::RingReply;
@@ -58,16 +58,53 @@ impl<'a> Identity<'a> {
     }
 }
 
+/// The placement of the nodes of a new local cluster, with one name for each node.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Placement {
+    /// Zones, which may be empty, and the wanted N.
+    Zones { zones: Vec<String>, replicas: u8 },
+    /// Sites. Each has as many replicas as nodes, up to the default N.
+    Sites(Vec<String>),
+}
+
+impl Placement {
+    /// Returns the placement of `nodes` nodes without zones or sites.
+    #[must_use]
+    pub fn plain(nodes: usize) -> Self {
+        Self::Zones { zones: vec![String::new(); nodes], replicas: DEFAULT_REPLICAS }
+    }
+
+    /// Returns the zone or site of each node.
+    #[must_use]
+    pub fn names(&self) -> &[String] {
+        let (Self::Zones { zones: names, .. } | Self::Sites(names)) = self;
+        names
+    }
+
+    fn layout(&self, ids: &[NodeId]) -> anyhow::Result<Layout> {
+        let nodes = ids.iter().copied().map(Member::new).zip(self.names());
+        if let Self::Zones { replicas, .. } = *self {
+            let members: Vec<_> = nodes.map(|(member, zone)| member.with_zone(zone)).collect();
+            return initial_layout(&members, replicas, DEFAULT_PARTITIONS);
+        }
+        ensure!(self.names().iter().all(|site| !site.is_empty()), "each site needs a name");
+        let members: Vec<_> = nodes.map(|(member, site)| member.with_site(site)).collect();
+        let replicas =
+            |name| self.names().iter().filter(|other| *other == name).take(DEFAULT_REPLICAS.into()).count();
+        let names: std::collections::BTreeSet<_> = self.names().iter().collect();
+        let sites: Vec<_> = names.into_iter().map(|name| Site::new(name, replicas(name) as u8)).collect();
+        let request = PlanRequest::new(&members, 0, DEFAULT_PARTITIONS.ilog2() as u8).with_sites(&sites);
+        Ok(plan(&request)?.layout.with_cluster_version(supported_version()))
+    }
+}
+
 /// Creates a local cluster in `directory`, with one subdirectory per node and a client certificate that may write all
 /// buckets.
-///
-/// `zones` holds the zone of each node in `specs`.
 pub fn bootstrap(
     directory: &Path,
     cluster: &str,
     specs: &[NodeSpec],
-    zones: &[String],
-    replicas: u8,
+    placement: &Placement,
     engine: EngineKind,
 ) -> anyhow::Result<()> {
     let ca = CertificateAuthority::create(cluster)?;
@@ -81,9 +118,7 @@ pub fn bootstrap(
         .map(|spec| ca.issue_node(&certificates::hosts([spec.quic.ip().to_string()])))
         .collect::<Result<_, _>>()?;
     let ids: Vec<NodeId> = issued.iter().filter_map(|issued| issued.node).collect();
-    let members: Vec<Member> =
-        ids.iter().zip(zones).map(|(&id, zone)| Member::new(id).with_zone(zone)).collect();
-    let layout = initial_layout(&members, replicas, DEFAULT_PARTITIONS)?;
+    let layout = placement.layout(&ids)?;
     let addresses = ids.iter().zip(specs).map(|(&id, spec)| (id, vec![spec.quic.to_string()])).collect();
     let file = initial_ring(cluster, addresses, layout);
     for (spec, issued) in specs.iter().zip(&issued) {

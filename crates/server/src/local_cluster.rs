@@ -14,7 +14,7 @@ use std::time::Duration;
 use anyhow::{Context, anyhow, bail, ensure};
 use gramme_api::{ClientRequest, ClusterStatus, Response};
 use gramme_client::{Client, NodeId};
-use gramme_config::bootstrap::{DEFAULT_REPLICAS, NodeSpec, bootstrap};
+use gramme_config::bootstrap::{DEFAULT_REPLICAS, NodeSpec, Placement, bootstrap};
 use gramme_config::config::Config;
 use gramme_config::files::create_private_dir;
 use gramme_config::network_partition::NetworkPartition;
@@ -74,9 +74,31 @@ impl LocalCluster {
     /// # Panics
     /// Panics if it is not called on a tokio runtime with the time driver enabled.
     pub async fn start(directory: impl AsRef<Path>, nodes: usize) -> Result<Self, Error> {
-        let directory = directory.as_ref();
+        Self::start_placed(directory.as_ref(), nodes, || Placement::plain(nodes)).await
+    }
+
+    /// Like [`start`](Self::start), with one node for each entry of `sites`, such as `["north", "north", "south"]`.
+    ///
+    /// Each site has as many replicas as nodes, up to three, and keeps serving while it is isolated.
+    ///
+    /// # Errors
+    /// Fails as `start` does, or if a name is empty.
+    ///
+    /// # Panics
+    /// Panics as `start` does.
+    pub async fn start_with_sites(directory: impl AsRef<Path>, sites: &[&str]) -> Result<Self, Error> {
+        let placement = || Placement::Sites(sites.iter().map(|site| (*site).to_owned()).collect());
+        Self::start_placed(directory.as_ref(), sites.len(), placement).await
+    }
+
+    async fn start_placed(
+        directory: &Path,
+        nodes: usize,
+        placement: impl FnOnce() -> Placement,
+    ) -> Result<Self, Error> {
         let start = async {
-            let mut cluster = Self::create(directory, nodes)?;
+            ensure!((1..=MAX_NODES).contains(&nodes), "expected 1 to {MAX_NODES} nodes, not {nodes}");
+            let mut cluster = Self::create(directory, &placement())?;
             for node in &mut cluster.nodes {
                 node.start().await?;
             }
@@ -222,8 +244,8 @@ impl LocalCluster {
 
     /// Writes the configuration, certificates and other files of a new in-process test cluster, and reserves
     /// its ports. Starts no node.
-    fn create(directory: &Path, count: usize) -> anyhow::Result<Self> {
-        ensure!((1..=MAX_NODES).contains(&count), "expected 1 to {MAX_NODES} nodes, not {count}");
+    fn create(directory: &Path, placement: &Placement) -> anyhow::Result<Self> {
+        let count = placement.names().len();
         // Tests may change the working directory while the nodes run.
         let directory = std::path::absolute(directory)?;
         create_private_dir(&directory)?;
@@ -237,8 +259,7 @@ impl LocalCluster {
         };
         let reservation = PortReservation::new(3 * count)?;
         let specs: Vec<_> = reservation.0.chunks(3).zip(0..).map(spec).collect();
-        let zones = vec![String::new(); count];
-        bootstrap(&directory, "local", &specs, &zones, DEFAULT_REPLICAS, EngineKind::default())?;
+        bootstrap(&directory, "local", &specs, placement, EngineKind::default())?;
         let load = |spec: &NodeSpec| {
             // The application's own `GRAMME_*` variables must not reconfigure the nodes.
             let mut config = Config::load(&directory.join(&spec.name).join("gramme.toml"), &[], |_| None)?;
@@ -463,7 +484,7 @@ mod tests {
     #[test]
     fn nodes_are_embedded() {
         let directory = tempfile::tempdir().expect("a directory");
-        let cluster = LocalCluster::create(directory.path(), 1).expect("a cluster");
+        let cluster = LocalCluster::create(directory.path(), &Placement::plain(1)).expect("a cluster");
         assert!(cluster.node(0).config.is_embedded);
     }
 }

@@ -90,6 +90,24 @@ async fn isolated_node_serves_clients_and_converges_after_heal() {
 }
 
 #[tokio::test]
+async fn isolated_site_serves_without_one_of_its_two_nodes() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut cluster =
+        LocalCluster::start_with_sites(dir.path(), &["north", "north", "south", "south"]).await.unwrap();
+    let north = cluster.client_via(0).await.unwrap().bucket("carts");
+    let south = cluster.client_via(2).await.unwrap().bucket("carts");
+    cluster.isolate([2]).await.unwrap();
+
+    north.put("ann", "pen").await.unwrap();
+    south.put("ann", "ink").await.unwrap();
+    assert_eq!(sorted_values(south.get("ann")).await, ["ink"]);
+    assert!(south.get("ann").r(Quorum::Count(2)).timeout(SHORT_TIMEOUT).await.is_err());
+
+    cluster.heal().await.unwrap();
+    assert_eq!(sorted_values(north.get("ann")).await, ["ink", "pen"]);
+}
+
+#[tokio::test]
 async fn both_sides_of_five_nodes_accept_writes_with_default_quorums() {
     let dir = tempfile::tempdir().unwrap();
     let mut cluster = LocalCluster::start(dir.path(), 5).await.unwrap();

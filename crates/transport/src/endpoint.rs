@@ -35,6 +35,8 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 #[derive(Clone, Debug)]
 pub struct Endpoint {
     endpoint: quinn::Endpoint,
+    /// The sockets of [`Self::with_new_port`] that may have connections. `None` if packets must not bypass the first socket.
+    other_ports: Option<Arc<Mutex<Vec<quinn::Endpoint>>>>,
     credentials: watch::Sender<Arc<Credentials>>,
     listens: bool,
     max_client_frame: usize,
@@ -87,10 +89,11 @@ impl Endpoint {
     ) -> Result<Self, BindError> {
         let socket = bind_socket(address).and_then(|socket| TokioRuntime.wrap_udp_socket(socket));
         let mut socket = socket.map_err(|error| BindError::Socket { address, error })?;
+        let other_ports = blocked.is_none().then(Arc::default);
         if let Some(blocked) = blocked {
             socket = Arc::new(FaultSocket { socket, blocked });
         }
-        Self::with_socket(address, socket, credentials, listen, runtimes, None)
+        Ok(Self { other_ports, ..Self::with_socket(address, socket, credentials, listen, runtimes, None)? })
     }
 
     /// Binds an endpoint to `address` on a simulated network. Otherwise behaves like `bind`.
@@ -132,6 +135,7 @@ impl Endpoint {
         let client_limits = ClientLimits::new();
         let bound = Self {
             endpoint,
+            other_ports: None,
             credentials,
             listens,
             max_client_frame,
@@ -242,6 +246,20 @@ impl Endpoint {
         self.endpoint.local_addr()
     }
 
+    /// Returns an endpoint that dials from a new source port, or `None` if it cannot bind one.
+    ///
+    /// Attempts from one port keep a wrong entry in a NAT router alive. The port stays open while it has a connection.
+    #[must_use]
+    pub fn with_new_port(&self) -> Option<Self> {
+        let mut other_ports = self.other_ports.as_ref()?.lock();
+        let socket = bind_socket(SocketAddr::new(self.local_address().ok()?.ip(), 0)).ok()?;
+        let config = settings::endpoint(self.credentials().secret());
+        let endpoint = quinn::Endpoint::new(config, None, socket, Arc::new(TokioRuntime)).ok()?;
+        other_ports.retain(|other| other.open_connections() > 0);
+        other_ports.push(endpoint.clone());
+        Some(Self { endpoint, listens: false, ..self.clone() })
+    }
+
     /// Connects to the node at `address`.
     ///
     /// If `node` is given, the peer must have that ID; otherwise any node of the cluster is accepted. The
@@ -324,12 +342,15 @@ impl Endpoint {
 
     /// Closes all connections without waiting until the peers have been notified.
     pub fn close_now(&self) {
-        self.endpoint.close(quinn::VarInt::from_u32(0), b"going away");
+        let other_ports = self.other_ports.as_ref().map(|others| others.lock().clone()).unwrap_or_default();
+        for endpoint in other_ports.iter().chain([&self.endpoint]) {
+            endpoint.close(quinn::VarInt::from_u32(0), b"going away");
+        }
     }
 
     /// Closes all connections and waits until the peers have been notified, for at most five seconds.
     pub async fn close(&self) {
-        self.endpoint.close(quinn::VarInt::from_u32(0), b"going away");
+        self.close_now();
         // A closed connection lingers for three round trips, and QUIC can count a pause of the process as a round trip.
         let _ = tokio::time::timeout(CLOSE_TIMEOUT, self.endpoint.wait_idle()).await;
     }

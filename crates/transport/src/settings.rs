@@ -130,6 +130,9 @@ pub(crate) fn transport() -> Arc<TransportConfig> {
         .keep_alive_interval(Some(KEEP_ALIVE_INTERVAL))
         // With the default of 333 ms, a connection attempt would take three seconds to time out.
         .initial_rtt(Duration::from_millis(50))
+        // Only time declares a packet lost, because quinn cannot undo its response to one that was merely late.
+        .packet_threshold(1_000)
+        .time_threshold(1.25)
         .ack_frequency_config(Some(acks))
         .mtu_discovery_config(Some(mtu))
         .enable_segmentation_offload(true)

@@ -209,6 +209,7 @@ impl MainWorker {
             let own = self.addresses.iter().find(|(known, _)| known == node);
             target.send_if_modified(|target| {
                 target.addresses = own.map_or_else(|| target.addresses.clone(), |(_, own)| own.clone());
+                target.has_left |= target.is_connected && !target.is_removed;
                 !std::mem::replace(&mut target.is_removed, true)
             });
         }

@@ -23,6 +23,8 @@ use super::peers::PeerSnapshot;
 
 /// The range of the random delay between connection attempts, in milliseconds.
 const RETRY_INTERVAL_MS: std::ops::Range<u64> = 100..300;
+/// After this many failed attempts, the next one uses a new source port.
+const ATTEMPTS_PER_PORT: u32 = 3;
 /// How soon after connecting a peer connection must close to be treated as rejected by the peer, which
 /// triggers a longer backoff.
 const REJECTION_WINDOW: Duration = Duration::from_secs(2);
@@ -64,6 +66,8 @@ pub(super) struct Target {
     /// Whether the peer was removed from the cluster. The peer may be unaware of this, or may have continued
     /// as a separate cluster.
     pub(crate) is_removed: bool,
+    /// Whether the peer was connected when it was removed, and therefore knows that.
+    pub(crate) has_left: bool,
 }
 
 /// The owner of one dialing task per peer. Dropping the manager aborts the tasks.
@@ -98,11 +102,17 @@ impl ConnectionManager {
                 continue;
             }
             let endpoint = self.endpoint.clone();
-            let address = old.remote_address();
+            // A peer that has dialed from a new port does not listen there.
+            let advertised = peers.addresses.iter().filter(|(node, _)| *node == peer && !old.is_outbound());
+            let addresses: Vec<String> = [old.remote_address().to_string()]
+                .into_iter()
+                .chain(advertised.flat_map(|(_, at)| at.clone()))
+                .collect();
             let mut delay = if self.local_id < peer { Duration::ZERO } else { NON_INITIATOR_RENEWAL_DELAY };
             let dial = async move {
-                loop {
+                for text in addresses.iter().cycle() {
                     tokio::time::sleep(delay).await;
+                    let Some(address) = resolve(text).await.into_iter().flatten().next() else { continue };
                     let result = endpoint.connect(address, Protocol::Node, Some(peer)).await;
                     delay = (2 * delay).clamp(RENEWAL_BACKOFF.start, RENEWAL_BACKOFF.end);
                     match result {
@@ -134,24 +144,31 @@ pub(super) struct Reconnector {
 impl Reconnector {
     /// Dials the peer whenever there is no connection.
     ///
-    /// Runs until the driver stops, or until the peer has been removed and a different node responds at its
-    /// address.
+    /// Runs until the driver stops or the peer has left. A peer that was removed while it was unreachable is dialed until a
+    /// different node responds at its address.
     pub(crate) async fn keep_connected(self, mut target: watch::Receiver<Target>, mut rng: StdRng) {
         let mut warned = false;
+        let mut failures = 0;
         loop {
-            if !self.wait_until_needed(&mut target, &mut rng).await {
-                // The driver has stopped.
+            if !self.wait_until_needed(&mut target, &mut rng).await || target.borrow().has_left {
                 return;
             }
             // A removed node has no seeds among its addresses, so both must be from the same moment.
             let Target { addresses, is_removed, .. } = target.borrow_and_update().clone();
             let mut outcome = ConnectOutcome::NoResponse;
+            let new_port = (failures == ATTEMPTS_PER_PORT).then(|| self.endpoint.with_new_port()).flatten();
+            let endpoint = new_port.as_ref().unwrap_or(&self.endpoint);
             for text in &addresses {
                 // The peer may have connected to this node during the previous attempt.
                 if !target.borrow().is_connected {
-                    outcome = outcome.max(self.connect(text, &mut warned).await);
+                    outcome = outcome.max(self.connect(endpoint, text, &mut warned).await);
                 }
             }
+            failures = if outcome == ConnectOutcome::NoResponse {
+                (failures + 1) % (ATTEMPTS_PER_PORT + 1)
+            } else {
+                0
+            };
             let backoff = match (outcome, is_removed) {
                 (ConnectOutcome::WrongNode, true) => return,
                 (_, true) => REMOVED_NODE_RETRY_INTERVAL,
@@ -187,7 +204,7 @@ impl Reconnector {
 
     /// Dials a peer at each socket address that the host name or IP address `text` resolves to. Returns when
     /// the connections have closed or all attempts have failed.
-    async fn connect(&self, text: &str, warned: &mut bool) -> ConnectOutcome {
+    async fn connect(&self, endpoint: &Endpoint, text: &str, warned: &mut bool) -> ConnectOutcome {
         let mut outcome = ConnectOutcome::NoResponse;
         let peer = self.peer;
         let resolved = match resolve(text).await {
@@ -200,7 +217,7 @@ impl Reconnector {
             }
         };
         for address in resolved {
-            let connection = self.endpoint.connect(address, Protocol::Node, Some(peer)).await;
+            let connection = endpoint.connect(address, Protocol::Node, Some(peer)).await;
             match connection {
                 Ok(connection) => {
                     let connected = Instant::now();

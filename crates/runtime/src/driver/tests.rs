@@ -82,9 +82,14 @@ fn load_ca(directory: &Path) -> CertificateAuthority {
 /// Bootstraps a three-node cluster in a temporary directory, without starting the nodes.
 fn bootstrap_cluster() -> tempfile::TempDir {
     let directory = tempfile::tempdir().expect("a directory");
-    let zones = vec![String::new(); 3];
-    bootstrap(directory.path(), "test", &[spec(1), spec(2), spec(3)], &zones, 3, EngineKind::Memory)
-        .expect("a cluster");
+    bootstrap(
+        directory.path(),
+        "test",
+        &[spec(1), spec(2), spec(3)],
+        &gramme_config::bootstrap::Placement::plain(3),
+        EngineKind::Memory,
+    )
+    .expect("a cluster");
     directory
 }
 
@@ -455,6 +460,7 @@ async fn seed_is_not_mistaken_for_successor_of_removed_node() {
         addresses: vec![address(3).to_string()],
         is_connected: false,
         is_removed: true,
+        has_left: false,
     });
     sleep(60 * SECOND).await;
     assert!(!task.is_finished());

@@ -168,10 +168,14 @@ impl DevCluster {
         is_verified(&running)
     }
 
-    /// Returns the zone of each member, keyed by node ID.
+    /// Returns the site of each member, or else its zone, keyed by node ID.
     pub(super) fn zones(&self) -> anyhow::Result<BTreeMap<String, String>> {
         let ring: RingResponse = self.client_for_other_node("")?.get_json("/admin/ring")?;
-        Ok(ring.members.into_iter().map(|member| (member.id, member.zone)).collect())
+        Ok(ring
+            .members
+            .into_iter()
+            .map(|member| (member.id, if member.site.is_empty() { member.zone } else { member.site }))
+            .collect())
     }
 
     /// Returns a client for any responsive node other than `excluded`.

@@ -52,7 +52,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 pub(crate) fn run(args: &DevArgs) -> anyhow::Result<()> {
     match &args.command {
         None => {}
-        Some(DevCommand::Add { dir, zone, weight }) => return ring::add(dir.as_deref(), zone, *weight),
+        Some(DevCommand::Add { dir, zone, site, weight }) => {
+            return ring::add(dir.as_deref(), zone, site, *weight);
+        }
         Some(DevCommand::Remove(node)) => return ring::remove(node),
         Some(DevCommand::Kill(node)) => return ring::kill(node),
         Some(DevCommand::Start(node)) => return ring::start(node),
@@ -124,14 +126,15 @@ fn check_existing(nodes: Vec<PathBuf>, args: &DevArgs) -> anyhow::Result<Vec<Pat
             format!("the directory already contains a cluster of {} nodes; omit --nodes", nodes.len()),
         ));
     }
-    if let (Some(node), false) = (nodes.first(), args.zones.is_empty()) {
+    let named: BTreeSet<_> = args.zones.iter().chain(&args.sites).map(String::as_str).collect();
+    if let (Some(node), false) = (nodes.first(), named.is_empty()) {
         let config = Config::load(&node.join("gramme.toml"), &[], |_| None)?;
         let layout = RingFile::read(&config.ring_file)?.ring.layout;
-        let zones: BTreeSet<_> = layout.members().iter().map(|member| &member.zone).collect();
-        if zones != args.zones.iter().collect() {
+        let zones: BTreeSet<_> = layout.members().iter().map(gramme_ring::Member::site_or_zone).collect();
+        if zones != named || layout.has_sites() == args.sites.is_empty() {
             return Err(exit_error(
                 USAGE,
-                "the directory already contains a cluster with other zones; omit --zones",
+                "the directory already contains a cluster with other zones or sites; omit --zones and --sites",
             ));
         }
     }
@@ -177,8 +180,8 @@ fn bootstrap_in(
     args: &DevArgs,
     reservations: &mut ports::Reservations,
 ) -> anyhow::Result<Vec<PathBuf>> {
-    let Topology { zones, replicas, quorum } = Topology::new(args.nodes, &args.zones)?;
-    let count = u16::try_from(zones.len())?;
+    let Topology { placement, quorum } = Topology::new(args.nodes, &args.zones, &args.sites)?;
+    let count = u16::try_from(placement.names().len())?;
     let engine =
         args.engine.parse().map_err(|reason: String| exit_error(USAGE, format!("--engine: {reason}")))?;
     let listen = args.listen.unwrap_or(LOOPBACK);
@@ -207,12 +210,12 @@ fn bootstrap_in(
         redis: address(listen, redis[at]),
         quic: address(LOOPBACK, None),
     };
-    let specs: Vec<NodeSpec> = (0..zones.len()).map(spec).collect();
+    let specs: Vec<NodeSpec> = (0..count.into()).map(spec).collect();
     let cluster = format!("dev-{:08x}", rand::random::<u32>());
     if let Some(quorum) = quorum {
         write_private(&directory.join(QUORUM_FILE), quorum.to_string().as_bytes())?;
     }
-    bootstrap(directory, &cluster, &specs, &zones, replicas, engine)?;
+    bootstrap(directory, &cluster, &specs, &placement, engine)?;
     Ok(specs.iter().map(|spec| directory.join(&spec.name)).collect())
 }
 
@@ -476,10 +479,14 @@ fn set_quorum(directory: &Path, node: &NodeProcess) -> anyhow::Result<()> {
 }
 
 fn print_cluster(path: &Path, running: &[NodeProcess], layout: &Layout) -> anyhow::Result<()> {
-    let has_zones = layout.members().iter().any(|member| !member.zone.is_empty());
+    let has_zones = layout.members().iter().any(|member| !member.site_or_zone().is_empty());
     let header = ["node", "id", "HTTP", "Redis", "QUIC", "directory", "pid"].into_iter();
     let mut table = Table::new();
-    table.load_style(presets::NOTHING).set_header(header.chain(has_zones.then_some("zone")));
+    table.load_style(presets::NOTHING).set_header(header.chain(has_zones.then_some(if layout.has_sites() {
+        "site"
+    } else {
+        "zone"
+    })));
     for NodeProcess { config, entry, .. } in running {
         let member = layout.members().iter().find(|member| member.id.to_string() == entry.id);
         let row = [
@@ -491,7 +498,10 @@ fn print_cluster(path: &Path, running: &[NodeProcess], layout: &Layout) -> anyho
             entry.dir.display().to_string(),
             entry.pid.to_string(),
         ];
-        table.add_row(row.into_iter().chain(member.filter(|_| has_zones).map(|member| member.zone.clone())));
+        table.add_row(
+            row.into_iter()
+                .chain(member.filter(|_| has_zones).map(|member| member.site_or_zone().to_owned())),
+        );
     }
     if let Err(error) = record_last(path) {
         eprintln!("gramme: cannot record this cluster, so other commands need --endpoint: {error:#}");

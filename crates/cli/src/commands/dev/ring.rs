@@ -35,12 +35,13 @@ use crate::names;
 /// The maximum number of attempts to commit a layout change that conflicts with concurrent ones.
 const MAX_COMMIT_ATTEMPTS: u32 = 100;
 
-pub(crate) fn add(directory: Option<&Path>, zone: &str, weight: u32) -> anyhow::Result<()> {
+pub(crate) fn add(directory: Option<&Path>, zone: &str, site: &str, weight: u32) -> anyhow::Result<()> {
     // Add one node at a time, so that each gets a unique name and unique ports.
     let (dev, guard) = DevCluster::lock(directory)?;
     dev.check_not_partitioned()?;
-    check_can_add(&dev, zone)?;
     let client = dev.client_for_other_node("")?;
+    check_site(&client, site)?;
+    check_can_add(&dev, if site.is_empty() { zone } else { site })?;
     check_no_staged_plan(&client)?;
     let (node, spec) = join_new(&dev)?;
     record_change();
@@ -52,9 +53,21 @@ pub(crate) fn add(directory: Option<&Path>, zone: &str, weight: u32) -> anyhow::
             .as_bytes(),
     )?;
     dev.wait_until_seen(&id, NodeList::Unassigned)?;
-    change(&client, &Change::Add { node: id, zone: zone.to_owned(), site: String::new(), weight })?;
+    change(&client, &Change::Add { node: id, zone: zone.to_owned(), site: site.to_owned(), weight })?;
     wait_until_stable(&client)?;
     write_stdout(format!("{} has received its partitions\n", spec.name).as_bytes())
+}
+
+/// Checks that `site` exists, or is empty if the cluster has no sites.
+fn check_site(client: &HttpClient, site: &str) -> anyhow::Result<()> {
+    let gramme_admin::ring::RingResponse { sites, .. } = client.get_json("/admin/ring")?;
+    match (sites.is_empty(), site.is_empty()) {
+        (true, false) => Err(exit_error(USAGE, "the cluster has no sites; omit --site")),
+        (false, _) if !sites.contains_key(site) => {
+            Err(exit_error(USAGE, format!("specify a --site: one of {:?}", Vec::from_iter(sites.keys()))))
+        }
+        _ => Ok(()),
+    }
 }
 
 /// Checks that no unmanaged member is down and the zone is valid before `dev add` joins a node.

@@ -1,8 +1,8 @@
-//! The topology of a new `gramme dev` cluster: its nodes, zones and replication factor.
+//! The topology of a new `gramme dev` cluster: its nodes, zones or sites, and replicas.
 
 use std::collections::BTreeSet;
 
-use gramme_config::bootstrap::DEFAULT_REPLICAS;
+use gramme_config::bootstrap::{DEFAULT_REPLICAS, Placement};
 use gramme_config::exit::{USAGE, exit_error};
 
 const DEFAULT_NODES: u16 = 3;
@@ -10,30 +10,30 @@ const MAX_NODES: usize = 200;
 
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Topology {
-    pub(super) zones: Vec<String>,
-    /// The wanted N.
-    pub(super) replicas: u8,
+    pub(super) placement: Placement,
     /// The read and write quorums (R and W) of the dev cluster, or `None` for a majority. With two zones, the
     /// number of replicas per zone.
     pub(super) quorum: Option<u8>,
 }
 
 impl Topology {
-    pub(super) fn new(nodes: Option<u16>, zones: &[String]) -> anyhow::Result<Self> {
+    /// Divides the nodes among the `sites` if there are any, and otherwise among the `zones`.
+    pub(super) fn new(nodes: Option<u16>, zones: &[String], sites: &[String]) -> anyhow::Result<Self> {
+        let (zones, kind) = if sites.is_empty() { (zones, "zones") } else { (sites, "sites") };
         let reject = |message: String| Err(exit_error(USAGE, message));
         let default_nodes = if zones.is_empty() { DEFAULT_NODES.into() } else { 2 * zones.len() };
         let nodes = nodes.map_or(default_nodes, usize::from);
         if zones.len() == 1
             || zones.iter().filter(|zone| is_valid_zone(zone)).collect::<BTreeSet<_>>().len() < zones.len()
         {
-            let message = "--zones needs two or more distinct names, such as north,south (no spaces, and no node \
-                 names such as n1)";
-            return reject(message.to_owned());
+            return reject(format!(
+                "--{kind} needs two or more distinct names, such as north,south (no spaces, and no node names such as n1)"
+            ));
         }
         let count = zones.len().max(1);
         if !nodes.is_multiple_of(count) || nodes > MAX_NODES {
             return reject(format!(
-                "--nodes must be a multiple of the number of zones ({count}), and at most {MAX_NODES}"
+                "--nodes must be a multiple of the number of {kind} ({count}), and at most {MAX_NODES}"
             ));
         }
         let nodes_per_zone = nodes / count;
@@ -41,7 +41,10 @@ impl Topology {
         let replicas = quorum.map_or(DEFAULT_REPLICAS, |quorum| 2 * quorum);
         let zones =
             (0..nodes).map(|at| zones.get(at / nodes_per_zone).cloned().unwrap_or_default()).collect();
-        Ok(Self { zones, replicas, quorum })
+        Ok(match sites.is_empty() {
+            true => Self { placement: Placement::Zones { zones, replicas }, quorum },
+            false => Self { placement: Placement::Sites(zones), quorum: None },
+        })
     }
 }
 
@@ -58,8 +61,10 @@ mod tests {
     #[test]
     fn only_two_zone_topology_uses_non_majority_quorum() {
         let topology = |nodes, zones: &str| {
-            let topology = Topology::new(nodes, &zones.chars().map(String::from).collect::<Vec<_>>()).ok()?;
-            Some(format!("{} {} {:?}", topology.zones.join(","), topology.replicas, topology.quorum))
+            let topology =
+                Topology::new(nodes, &zones.chars().map(String::from).collect::<Vec<_>>(), &[]).ok()?;
+            let Placement::Zones { zones, replicas } = topology.placement else { return None };
+            Some(format!("{} {replicas} {:?}", zones.join(","), topology.quorum))
         };
         for (nodes, zones, expected) in [
             (None, "", Some(",, 3 None")),
@@ -76,6 +81,6 @@ mod tests {
         ] {
             assert_eq!(topology(nodes, zones).as_deref(), expected, "{nodes:?} in {zones}");
         }
-        assert!(Topology::new(None, &["n".to_owned(), "n1".to_owned()]).is_err());
+        assert!(Topology::new(None, &["n".to_owned(), "n1".to_owned()], &[]).is_err());
     }
 }
