@@ -28,7 +28,6 @@ pub struct SiteLayout {
 /// The state of one site, as the responding node sees it.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct SiteStatus {
-    #[serde(flatten)]
     pub layout: SiteLayout,
     /// Whether the responding node is at this site.
     pub is_local: bool,

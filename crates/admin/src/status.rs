@@ -488,7 +488,8 @@ mod tests {
                 "last_backup",
                 "scrub",
                 "secret_expired_ago_s",
-                "secret_expires_in_s"
+                "secret_expires_in_s",
+                "sites"
             ]
         );
         assert_eq!(

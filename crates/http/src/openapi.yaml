@@ -653,7 +653,14 @@ paths:
         "200": { description: The check passed, content: { text/plain: {} } }
         default: { $ref: "#/components/responses/error" }
   /readyz:
-    get: { operationId: isReady, tags: [node], summary: Check that this node is a good place to send requests, security: [], responses: *text }
+    get:
+      operationId: isReady
+      tags: [node]
+      summary: Check that this node is a good place to send requests
+      security: []
+      parameters:
+        - { name: max_lag, in: query, description: Also fail if this site may lack older writes of another site, schema: { type: string, examples: [10s] } }
+      responses: *text
   /ping:
     get: { operationId: ping, tags: [node], summary: Return OK, security: [], responses: *text }
   /metrics:
@@ -877,7 +884,8 @@ components:
             sloppy: { type: boolean }
             ttl: { type: integer, minimum: 0, description: "The default time to live of new values in seconds, or 0 for no expiry" }
             read_only: { type: boolean }
-            coordinator: { type: string, enum: [cluster, zone, any] }
+            coordinator: { type: string, enum: [cluster, site, zone, any] }
+            zones: { type: integer, minimum: 0, description: "The number of sites that must acknowledge a write, or of zones if there are no sites" }
             read_all: { type: boolean }
             ordering: { type: string, enum: [serial, relaxed] }
             strict_keys: { type: string, description: "The glob patterns of a Redis database's linearizable keys, separated by spaces" }
@@ -906,6 +914,30 @@ components:
           description: The locations that are monitored separately
           items: { type: object, properties: { location: { type: string }, last_backup: *backup, max_age_s: { type: integer } } }
         nodes: { type: array, items: { $ref: "#/components/schemas/Node" } }
+        sites: { type: array, items: { $ref: "#/components/schemas/SiteStatus" } }
+    SiteStatus:
+      type: object
+      required: [layout, is_local, up, received]
+      properties:
+        layout: { $ref: "#/components/schemas/Site" }
+        is_local: { type: boolean, description: Whether the responding node is at this site }
+        up: { type: integer, description: The number of members that are alive }
+        received:
+          type: [object, "null"]
+          description: The writes that the responding node's site has of this one, or null if it receives none
+          properties:
+            until_ms: { type: [integer, "null"], description: "Unix time in milliseconds before which no write is missing, or null if it is unknown" }
+            lag_ms: { type: [integer, "null"], description: The age of that time }
+            left_out: { type: array, description: The failed members whose writes the others have delivered, items: { $ref: "#/components/schemas/NodeId" } }
+    Site:
+      type: object
+      required: [name, members, replicas, serves_strict_keys, can_change_layout]
+      properties:
+        name: { type: string }
+        members: { type: integer }
+        replicas: { type: integer, description: The lowest number of replicas that a key has at the site }
+        serves_strict_keys: { type: boolean, description: Whether the site has a majority of every key's replicas }
+        can_change_layout: { type: boolean, description: Whether the site has a majority of the members }
     HealthCheck:
       type: object
       required: [severity, code, message]
@@ -935,6 +967,7 @@ components:
             - no-redundancy
             - single-replica-partitions
             - not-safe-to-stop
+            - site-behind
             - too-few-replicas
             - certificate-expiring
             - disk-filling-up
@@ -988,6 +1021,7 @@ components:
         replication_lag_ms:
           type: [integer, "null"]
           description: The age of the responding node's oldest write that a member may lack, or null if it is unknown
+        site: { type: string }
         zone: { type: string }
         receiving: { $ref: "#/components/schemas/Receiving" }
         index_builds: { $ref: "#/components/schemas/IndexBuilds" }
@@ -1015,7 +1049,8 @@ components:
           items:
             type: object
             required: [id, zone, weight, addresses, partitions, leaving]
-            properties: { id: { $ref: "#/components/schemas/NodeId" }, weight: { type: integer }, zone: { type: string } }
+            properties: { id: { $ref: "#/components/schemas/NodeId" }, weight: { type: integer }, site: { type: string }, zone: { type: string } }
+        sites: { type: object, description: The replicas of each site, additionalProperties: { type: integer } }
     ExplainResult:
       type: object
       required: [type, bucket, key, partition, preference_list, in_sync]
@@ -1041,7 +1076,7 @@ components:
         add:
           type: object
           required: [node]
-          properties: { node: { $ref: "#/components/schemas/NodeId" }, zone: { type: string }, weight: { type: integer } }
+          properties: { node: { $ref: "#/components/schemas/NodeId" }, site: { type: string }, zone: { type: string }, weight: { type: integer } }
         remove: { $ref: "#/components/schemas/OneNode" }
         force_remove: { $ref: "#/components/schemas/OneNode" }
         replace:
@@ -1057,6 +1092,14 @@ components:
           type: object
           required: [node, zone]
           properties: { node: { $ref: "#/components/schemas/NodeId" }, zone: { type: string } }
+        set_site:
+          type: object
+          required: [node, site]
+          properties: { node: { $ref: "#/components/schemas/NodeId" }, site: { type: string } }
+        set_sites:
+          type: object
+          required: [replicas]
+          properties: { replicas: { type: object, description: The replicas of each site, additionalProperties: { type: integer, minimum: 0 } } }
         set_replicas: { type: object, required: [n], properties: { n: { type: integer, minimum: 1 } } }
     OneNode: { type: object, required: [node], properties: { node: { $ref: "#/components/schemas/NodeId" } } }
     Plan:
@@ -1070,6 +1113,8 @@ components:
           type: array
           items: { type: object, required: [id, state, zone, weight, before, after] }
         cluster_version: { type: object, required: [before, after], properties: { before: { type: integer }, after: { type: integer } } }
+        sites: { type: array, items: { $ref: "#/components/schemas/Site" } }
+        guarantee_changes: { type: array, description: What a conversion to sites changes for each bucket, items: { type: string } }
         replicas_moved: { type: integer }
         estimated_bytes: { type: integer }
     Transfers:

@@ -351,11 +351,6 @@ fn peer_messages() -> Vec<PeerMessage> {
             put: put(),
         })),
         coordination(),
-        PeerMessage::SiteReport(gramme_wire::peer::SiteReport {
-            delivered_until_ms: Some(7),
-            covered: vec![NodeId(2)],
-            is_dispensable: true,
-        }),
         PeerMessage::Probe(Probe { sent_at_us: 7, is_echo: true }),
         forward_reply(Ok(done)),
         forward_reply(Err(PutError::Unavailable(quorum_not_met()))),
@@ -939,6 +934,33 @@ fn erasure_encodings_match_golden() {
         assert_eq!(ClientMessage::decode(message.method(), body.into(), LATEST), Ok(message));
     }
     assert!(lines == include_str!("golden/erasure-2.txt"), "the format has changed; it is now\n{lines}");
+}
+
+#[test]
+fn site_encodings_match_golden() {
+    let member = |id, site| Member::new(NodeId(id)).with_site(site);
+    let members = [member(1, "a"), member(2, "a").with_zone("z"), member(3, "b")];
+    let sites = [gramme_ring::Site::new("a", 2), gramme_ring::Site::new("b", 1)];
+    let layout = plan(&PlanRequest::new(&members, 0, 1).with_sites(&sites)).expect("a plan").layout;
+    let mut lines = format!("layout {}\n", hex(&layout.to_bytes()));
+    assert_eq!(Layout::decode_exact(layout.to_bytes()), Ok(layout));
+
+    let report = PeerMessage::SiteReport(gramme_wire::peer::SiteReport {
+        delivered_until_ms: Some(7),
+        covered: vec![NodeId(2)],
+        is_dispensable: true,
+    });
+    let mut body = Vec::new();
+    report.encode(&mut body);
+    lines += &format!("peer {} {} {}\n", report.method(), report.name(), hex(&body));
+    assert_eq!(PeerMessage::decode(report.method(), body.into(), LATEST), Ok(report));
+
+    let request = ClientMessage::GetRing(GetRing { version: 1, knows_sites: true });
+    let mut body = Vec::new();
+    request.encode(&mut body);
+    lines += &format!("client {} {} {}\n", request.method(), request.name(), hex(&body));
+    assert_eq!(ClientMessage::decode(request.method(), body.into(), LATEST), Ok(request));
+    assert!(lines == include_str!("golden/sites-2.txt"), "the format has changed; it is now\n{lines}");
 }
 
 #[test]
