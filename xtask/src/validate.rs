@@ -34,7 +34,7 @@ const COMPOSE_FILE: &str = "xtask/package/compose.yaml";
 const CHART_VALUES: [&str; 2] = [
     "image=gramme:test",
     "image=gramme:test,tls.secretName=tls,storage.class=fast,settings.GRAMME_LOG_LEVEL=debug,backup.location=s3://b/p,\
-     backup.create=true,backup.serviceAccountName=backup",
+     backup.create=true,backup.serviceAccountName=backup,site.domain=north.example.com,site.annotations.scope=internal",
 ];
 /// The oldest Kubernetes version that the chart supports, and the newest that the validator has a schema for.
 const KUBERNETES_VERSIONS: [&str; 2] = ["1.30", "1.37"];
@@ -122,10 +122,12 @@ fn check_manifests(work: &Path) -> anyhow::Result<()> {
         }
     }
     // Helm reads the numbers in JSON and in values files as floats, and by default prints large ones with an exponent.
-    let values = r#"{"image": "gramme:test", "settings": {"GRAMME_MAX_VALUE_BYTES": 4194304}}"#;
+    let values = r#"{"image": "gramme:test", "site": {"domain": "north.test"}, "settings": {"GRAMME_MAX_VALUE_BYTES": 4194304}}"#;
     let (rendered, _) =
         capture(HELM.command()?.args(["template", "store", text(&chart)?, "--set-json", values]))?;
     ensure!(rendered.contains(r#"value: "4194304""#), "the chart changes a numeric setting:\n{rendered}");
+    let addresses = ".svc:7098 $(GRAMME_NAME).north.test:7098\n";
+    ensure!(rendered.contains(addresses), "the pods do not advertise both of their names:\n{rendered}");
     Ok(())
 }
 

@@ -106,6 +106,7 @@ pub fn evaluate(status: &mut StatusResponse, is_stable: bool) {
         checks.insert(0, not_safe_to_stop(status));
     }
     checks.extend(status.nodes.iter().filter_map(|node| degraded_node(status, node)));
+    checks.extend(broken_links(status));
     checks.extend(crate::site::sites_behind(&status.sites));
     checks.extend(expired_secret(status));
     checks.extend(expiring_soon(status));
@@ -324,6 +325,32 @@ fn with_restart_advice(mut check: HealthCheck, status: &StatusResponse) -> Healt
              setting `allow_provisional_updates` (docs/troubleshooting.md).";
     }
     check
+}
+
+/// Reports the pairs of members that both respond to this node, but do not reach each other.
+fn broken_links(status: &StatusResponse) -> Option<HealthCheck> {
+    const MAX_NAMED: usize = 6;
+    let mut pairs = Vec::new();
+    for (at, one) in status.nodes.iter().enumerate() {
+        let is_cut_off = |other: &&MemberStatus| {
+            one.unreachable.contains(&other.id) && other.unreachable.contains(&one.id)
+        };
+        pairs.extend(
+            status.nodes[at + 1..]
+                .iter()
+                .filter(is_cut_off)
+                .map(|other| format!("{} and {}", one.id, other.id)),
+        );
+    }
+    if pairs.len() > MAX_NAMED {
+        let others = pairs.split_off(MAX_NAMED).len();
+        pairs.push(format!("{others} more"));
+    }
+    let message = format!(
+        "these nodes are running, but do not reach each other: {}. Check the firewall and the routes between them.",
+        pairs.join("; ")
+    );
+    (!pairs.is_empty()).then(|| HealthCheck::new(CheckCode::LinkDown, message))
 }
 
 /// Reports a member that is much slower than its peers.

@@ -102,6 +102,7 @@ check_codes! {
     SingleReplicaPartitions => Error,
     NotSafeToStop => Error,
     NodeDegraded => Warning,
+    LinkDown => Warning,
     SiteBehind => Warning,
     TooFewReplicas => Warning,
     CertificateExpiring => Warning,

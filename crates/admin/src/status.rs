@@ -195,6 +195,9 @@ pub struct MemberStatus {
     pub pending_handoff: bool,
     /// Whether the member must run anti-entropy exchanges because a node was unreachable.
     pub needs_anti_entropy: bool,
+    /// The IDs of the members that this one has not reached for ten seconds.
+    #[serde(default)]
+    pub unreachable: Vec<String>,
     /// Whether the member has detected a split brain.
     pub split_brain: bool,
     /// Whether the member is running but does not respond to clients.
@@ -503,7 +506,9 @@ mod tests {
                 "last_seen_ago_ms",
                 "receiving",
                 "replication_lag_ms",
-                "supported_version"
+                "site",
+                "supported_version",
+                "unreachable"
             ]
         );
     }

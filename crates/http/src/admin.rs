@@ -351,6 +351,7 @@ fn render_node(node: &NodeStatus, status: &ClusterStatus, handle: &Handle) -> Me
         responded: node.has_reported,
         pending_handoff: node.has_pending_handoff,
         needs_anti_entropy: node.needs_anti_entropy,
+        unreachable: id_strings(&node.unreachable),
         split_brain: node.sees_split_brain,
         unresponsive: node.host.is_unresponsive,
         degraded: shown_degradation(node).map(degradation),

@@ -967,6 +967,7 @@ components:
             - no-redundancy
             - single-replica-partitions
             - not-safe-to-stop
+            - link-down
             - site-behind
             - too-few-replicas
             - certificate-expiring
@@ -1021,6 +1022,7 @@ components:
         replication_lag_ms:
           type: [integer, "null"]
           description: The age of the responding node's oldest write that a member may lack, or null if it is unknown
+        unreachable: { type: array, description: The members that a member has not reached for ten seconds, items: { $ref: "#/components/schemas/NodeId" } }
         site: { type: string }
         zone: { type: string }
         receiving: { $ref: "#/components/schemas/Receiving" }

@@ -165,7 +165,7 @@ impl GlobalStep<'_> {
     }
 
     fn node_status(&self, id: NodeId, partitions: u32, coordinator_share: f64) -> NodeStatus {
-        let Self { cluster, shard: Shard { cx, store, .. }, .. } = self;
+        let Self { cluster, shard: Shard { cx, .. }, .. } = self;
         let now = cx.now.monotonic;
         let state = if id == cx.local_id() { MemberState::Alive } else { cluster.peers.state(id) };
         let heartbeat = cluster.peers.heartbeat(id);
@@ -176,7 +176,6 @@ impl GlobalStep<'_> {
         let pass = passes.map(|pass| (pass.delivered, now.since(pass.started_at)));
         let exchanges = self.shards().filter_map(|shard| shard.anti_entropy.exchange_progress(id, now));
         let hints = self.shards().filter_map(|shard| shard.store.hint_backlogs().get(&id).copied());
-        let totals = self.totals();
         let reported = NodeStatus {
             id,
             state,
@@ -190,6 +189,7 @@ impl GlobalStep<'_> {
             has_pending_handoff: health.is_some_and(|(has_pending_handoff, _)| *has_pending_handoff),
             handoff_confirmed_us: cluster.peers.handoff_confirmed_at(id, cx).map_or(0, |at| at.0),
             needs_anti_entropy: health.is_some_and(|(_, health)| health.needs_anti_entropy),
+            unreachable: health.map(|(_, health)| health.unreachable.clone()).unwrap_or_default(),
             sees_split_brain: health.is_some_and(|(_, health)| health.sees_split_brain),
             degradation: cluster.peers.degradation(id),
             has_unacknowledged_writes: self.transfers.status_poll.is_awaited(id),
@@ -217,10 +217,13 @@ impl GlobalStep<'_> {
             exchange: exchanges.reduce(ExchangeProgress::merge),
             replication_lag_us: self.replication_lag_us(id),
         };
-        if id != cx.local_id() {
-            return reported;
-        }
-        // Use local state for this node's own entry.
+        if id == cx.local_id() { self.with_local_state(reported) } else { reported }
+    }
+
+    /// Completes this node's own entry, for which it has no heartbeat.
+    fn with_local_state(&self, reported: NodeStatus) -> NodeStatus {
+        let Self { cluster, shard: Shard { cx, store, .. }, .. } = self;
+        let (now, totals) = (cx.now.monotonic, self.totals());
         NodeStatus {
             replication_lag_us: Some(0),
             state_age_us: now.0,

@@ -452,6 +452,13 @@ impl Connection {
         (stats.udp_rx.datagrams, stats.path.rtt)
     }
 
+    /// Returns QUIC's measurements of the network path to the peer.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn path_stats(&self) -> quinn::PathStats {
+        self.inner.quic.stats().path
+    }
+
     /// Records whether an RPC is waiting for a reply on this connection, in which case liveness checks keep
     /// pinging the peer.
     ///

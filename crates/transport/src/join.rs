@@ -26,7 +26,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Buf, Bytes};
-use quinn::{Connection, TokioRuntime};
+use quinn::{Connection, ConnectionError, TokioRuntime, TransportErrorCode};
+use rustls::AlertDescription;
 use tokio::sync::{mpsc, oneshot};
 
 use crate::error::ConnectError;
@@ -138,10 +139,16 @@ pub async fn send_join_request(
     config.transport_config(settings::transport());
     let connecting = endpoint.connect_with(config, address, SERVER_NAME).map_err(connect_error)?;
     let connected = tokio::time::timeout(HANDSHAKE_TIMEOUT, connecting).await;
-    let connection = connected.map_err(|_| ConnectError::TimedOut)?.map_err(connect_error)?;
+    let expected = format!("a node of {}", trust_anchor.cluster);
+    let connection = match connected.map_err(|_| ConnectError::TimedOut)? {
+        Err(error) if is_from_other_ca(&error) => {
+            let found = "a node of another cluster or CA".to_owned();
+            return Err(ConnectError::WrongPeer { expected, found });
+        }
+        connected => connected.map_err(connect_error)?,
+    };
     let peer = peer_identity(&connection).map_err(connect_error)?;
     if !matches!(peer.role, Role::Node(_)) || peer.cluster != trust_anchor.cluster {
-        let expected = format!("a node of {}", trust_anchor.cluster);
         let found = peer.role.uri(&peer.cluster);
         return Err(ConnectError::WrongPeer { expected, found });
     }
@@ -155,6 +162,13 @@ pub async fn send_join_request(
     // Wait until the peer has been notified of the close.
     drop(tokio::time::timeout(HANDSHAKE_TIMEOUT, endpoint.wait_idle()).await);
     reply.map_err(|error| ConnectError::NoJoinReply(error.to_string()))
+}
+
+/// Returns `true` if this end has rejected the peer's certificate for its issuer's name or key.
+fn is_from_other_ca(error: &ConnectionError) -> bool {
+    let alerts = [AlertDescription::UnknownCA, AlertDescription::DecryptError];
+    let codes = alerts.map(|alert| TransportErrorCode::crypto(alert.into()));
+    matches!(error, ConnectionError::TransportError(error) if codes.contains(&error.code))
 }
 
 async fn exchange(connection: &Connection, body: &[u8]) -> Result<Bytes, ConnectError> {

@@ -68,9 +68,11 @@ async fn join_request_succeeds_only_with_matching_trust_anchor() {
     );
     // Try another CA with the same cluster name, then the same CA with another cluster name.
     let other = CertificateAuthority::create("test").expect("a CA").trust_anchor();
-    assert!(send_join_request(address, &other, &key, b"hello").await.is_err());
     let renamed = TrustAnchor { cluster: "other".to_owned(), ..trust_anchor };
-    assert!(send_join_request(address, &renamed, &key, b"hello").await.is_err());
+    for anchor in [other, renamed] {
+        let error = send_join_request(address, &anchor, &key, b"hello").await.expect_err("another cluster");
+        assert!(error.to_string().starts_with("the peer is a node of another cluster"), "{error}");
+    }
 }
 
 async fn connect_without_certificate(

@@ -511,6 +511,7 @@ fn peer_messages() -> Vec<PeerMessage> {
                 sees_split_brain: true,
                 is_unresponsive: true,
                 awaited_replicas: vec![NodeId(3)],
+                unreachable: Vec::new(),
                 disk_used_percent: 70,
                 large_collections: vec![gramme_wire::peer::CollectionSize { key: key(), bytes: 3, limit: 4 }],
                 disk_free_bytes: 5,
@@ -897,6 +898,7 @@ fn second_version_messages() -> Vec<PeerMessage> {
             PeerMessage::ReadDigests(request) => request.durable_keys = vec![None, Some(key())],
             PeerMessage::Forward(forward) => forward.leaf_digest = Some(9),
             PeerMessage::Write(write) => write.edited = Some(write.dot),
+            PeerMessage::Progress(progress) => progress.health.unreachable = vec![NodeId(4)],
             _ => continue,
         }
         messages.push(message);

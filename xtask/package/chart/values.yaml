@@ -14,6 +14,14 @@ tls:
   # A Secret of type kubernetes.io/tls with the certificate for HTTP and Redis clients, for example from cert-manager.
   # If empty, each node presents its own certificate from the cluster's CA.
   secretName: ""
+# The way in which nodes outside this Kubernetes cluster reach the pods. See docs/containers.md.
+site:
+  # The DNS domain in which other sites find each pod, as POD.DOMAIN. If empty, the pods have only internal names.
+  domain: ""
+  # Whether each pod gets a Service of type LoadBalancer for UDP port 7098. Disable it if other sites reach the pods directly.
+  loadBalancers: true
+  # The annotations of these Services, such as one that asks for a private address.
+  annotations: {}
 # Node settings as environment variables, such as GRAMME_LOG_LEVEL. See docs/configuration.md.
 settings: {}
 # Scheduled backups, which need a Secret and a ConfigMap named RELEASE-backup. See docs/containers.md.

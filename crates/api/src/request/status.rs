@@ -190,6 +190,8 @@ pub struct NodeStatus {
     /// Whether the member has not completed anti-entropy with all its peers since one of them was down or
     /// lost data.
     pub needs_anti_entropy: bool,
+    /// The members that this one has not reached for ten seconds.
+    pub unreachable: Vec<NodeId>,
     /// Whether the member is connected to a node with a divergent layout history (split brain).
     pub sees_split_brain: bool,
     /// The reason that the member is chosen last, if it is much slower than its peers.

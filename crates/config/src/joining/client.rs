@@ -130,6 +130,7 @@ async fn request_from_any(
     let message = message.to_bytes();
     let mut failed = Vec::new();
     let mut code = UNREACHABLE;
+    let mut is_unknown = false;
     for address in &token.addresses {
         let resolved = match tokio::net::lookup_host(address).await {
             Ok(resolved) => resolved,
@@ -140,9 +141,14 @@ async fn request_from_any(
         };
         for at in resolved {
             match send_join_request(at, &anchor, key, &message).await {
-                Ok(response) => {
-                    return parse_join_reply(JoinMessage::from_bytes(response, crate::supported_version())?);
-                }
+                Ok(response) => match JoinMessage::from_bytes(response, supported_version())? {
+                    // Only its issuer knows a token, and a private address can lead to a node of another site.
+                    JoinMessage::Rejected(JoinError::UnknownToken) => {
+                        is_unknown = true;
+                        failed.push(format!("{at}: this node has not issued the token, or it has expired"));
+                    }
+                    response => return parse_join_reply(response),
+                },
                 Err(error) => {
                     if matches!(error, ConnectError::NoJoinReply(_)) {
                         code = OUTCOME_UNKNOWN;
@@ -152,11 +158,11 @@ async fn request_from_any(
             }
         }
     }
-    let text = format!(
-        "cannot join through any node of the cluster ({}); retry with the same join token",
-        failed.join("; ")
-    );
-    Err(exit_error(code, text))
+    let failure = format!("cannot join through any node of the cluster ({})", failed.join("; "));
+    if is_unknown && code == UNREACHABLE {
+        return Err(anyhow::Error::new(JoinError::UnknownToken).context(failure));
+    }
+    Err(exit_error(code, format!("{failure}; retry with the same join token")))
 }
 
 fn parse_join_reply(response: JoinMessage) -> anyhow::Result<JoinReply> {

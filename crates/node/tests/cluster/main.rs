@@ -44,6 +44,7 @@ mod redis;
 mod revocation;
 mod riak;
 mod ring;
+mod sites;
 mod slow_disk;
 mod small_disk;
 mod split_brain;

@@ -193,6 +193,7 @@ pub(crate) fn progress(local: &ShardContext<'_>, anti_entropy: &AntiEntropy) -> 
         traffic,
         indexes: Vec::new(),
         awaited_replicas: Vec::new(),
+        unreachable: Vec::new(),
     };
     Progress {
         layout: fenced,

@@ -10,6 +10,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use gramme_api::{Response, TransferNode, TransfersView};
+use gramme_base::ClusterVersion;
 use gramme_gossip::MemberState;
 use gramme_ring::change::{Assignment, LayoutDelta};
 use gramme_ring::transfer::{ProgressReport, TransferTracker};
@@ -293,7 +294,24 @@ impl GlobalStep<'_> {
         self.update_index_readiness();
         progress.health.indexes = self.index_progress();
         progress.health.receiving = self.receiving(&progress.complete);
+        progress.health.unreachable = self.unreachable_members();
         progress
+    }
+
+    /// Returns the members that have been down for longer than a new connection takes.
+    fn unreachable_members(&self) -> Vec<NodeId> {
+        const RECONNECT_US: u64 = 10_000_000;
+        let (layout, peers, cx) = (self.cluster.map.layout(), &self.cluster.peers, &self.shard.cx);
+        if layout.cluster_version() < ClusterVersion::SECOND {
+            return Vec::new();
+        }
+        let is_unreachable = |node: &NodeId| {
+            let (since, _) = peers.times(*node);
+            *node != cx.local_id()
+                && peers.state(*node) == MemberState::Down
+                && cx.now.monotonic.since(since) >= RECONNECT_US
+        };
+        layout.members().iter().map(|member| member.id).filter(is_unreachable).collect()
     }
 }
 

@@ -40,7 +40,7 @@ use crate::access::Authorizer;
 use crate::clock::ClusterClock;
 use crate::history::History;
 use crate::memory::MemoryBudget;
-use crate::metrics::{ConnectionCounts, Interface, Metrics, Operation, Rejection, Rejections};
+use crate::metrics::{ConnectionCounts, Interface, Metrics, Operation, PeerPaths, Rejection, Rejections};
 use crate::node_info::NodeInfo;
 use crate::slow_log::SlowLog;
 
@@ -257,6 +257,12 @@ impl Shared {
     pub(super) fn node_name(&self, node: NodeId) -> Option<String> {
         let metadata = self.member_metadata.lock().get(&node).cloned()?;
         Some(NodeInfo::from_metadata(metadata).name).filter(|name| !name.is_empty())
+    }
+
+    /// Returns the measurements of the active connection to each peer.
+    pub(crate) fn peer_paths(&self) -> PeerPaths {
+        let snapshot = self.peer_snapshot();
+        PeerPaths(snapshot.nodes.iter().map(|(id, peer)| (*id, peer.connection.path_stats())).collect())
     }
 
     /// Returns the current snapshot of the connections to other nodes.

@@ -14,7 +14,7 @@ use prometheus_client::registry::Registry;
 use serde_json::{Map, Value};
 
 use super::process::Process;
-use super::{Health, Interface, Metrics, Rejection};
+use super::{Health, Interface, Metrics, PeerPaths, Rejection};
 use crate::driver::Shared;
 
 /// A text format for metrics.
@@ -43,7 +43,7 @@ const REASONS: [&str; Rejection::NAMES.len()] = Rejection::NAMES;
 
 /// Returns all metrics as text.
 pub fn render(shared: &Shared, health: Health, format: Format) -> Result<String, fmt::Error> {
-    let text = encode_text(&shared.metrics, all_metrics(shared), health)?;
+    let text = encode_text(&shared.metrics, all_metrics(shared), shared.peer_paths(), health)?;
     Ok(match format {
         Format::OpenMetrics => text,
         Format::Prometheus => to_prometheus_text(&text),
@@ -141,12 +141,18 @@ fn encode_json(metrics: &[Metric]) -> Value {
     json
 }
 
-fn encode_text(requests: &Metrics, metrics: Vec<Metric>, health: Health) -> Result<String, fmt::Error> {
+fn encode_text(
+    requests: &Metrics,
+    metrics: Vec<Metric>,
+    paths: PeerPaths,
+    health: Health,
+) -> Result<String, fmt::Error> {
     let mut all = Registry::default();
     all.register_collector(Box::new(Process));
     let registry = all.sub_registry_with_prefix("gramme");
     requests.register(registry);
     registry.register_collector(Box::new(MetricsCollector(metrics)));
+    registry.register_collector(Box::new(paths));
     registry.register_collector(Box::new(requests.last_health.update(health)));
     let mut out = String::new();
     text::encode(&mut out, &all)?;
@@ -230,7 +236,9 @@ mod tests {
             lag_ms,
             site_lag_ms: [("north".to_owned(), None)].into(),
         };
-        encode_text(&requests, sample_metrics(), health).expect("the metrics are encoded")
+        let paths =
+            PeerPaths([(gramme_ring::NodeId(2), gramme_transport::quinn::PathStats::default())].into());
+        encode_text(&requests, sample_metrics(), paths, health).expect("the metrics are encoded")
     }
 
     /// A metric's description in the text format.
@@ -410,7 +418,8 @@ mod tests {
             (Health::Unresponsive, vec!["disk-full", "node-unresponsive"]),
             (known(Vec::new()), vec![]),
         ] {
-            let text = encode_text(&requests, Vec::new(), health).expect("encoded metrics");
+            let text =
+                encode_text(&requests, Vec::new(), PeerPaths::default(), health).expect("encoded metrics");
             let checks = text.lines().filter(|line| line.starts_with("gramme_health_check"));
             assert_eq!(checks.clone().count(), CheckCode::ALL.len());
             let reported =
@@ -422,8 +431,8 @@ mod tests {
 
     #[test]
     fn node_without_any_status_exports_no_other_check() {
-        let text =
-            encode_text(&Metrics::default(), Vec::new(), Health::Unresponsive).expect("encoded metrics");
+        let text = encode_text(&Metrics::default(), Vec::new(), PeerPaths::default(), Health::Unresponsive)
+            .expect("encoded metrics");
         let checks: Vec<_> = text.lines().filter(|line| line.starts_with("gramme_health_check")).collect();
         assert_eq!(checks, [r#"gramme_health_check{code="node-unresponsive",severity="error"} 1"#]);
     }

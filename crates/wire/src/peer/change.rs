@@ -105,6 +105,9 @@ messages! {
         pub indexes: Vec<super::IndexProgress>,
         /// The replicas that have not acknowledged the sender's earlier writes in time for this report.
         pub awaited_replicas: Vec<NodeId>,
+        ;
+        /// The members that the sender has not reached for some time.
+        pub unreachable: Vec<NodeId> => SECOND,
     }
 
     /// The client requests of one node in one sampling interval.

@@ -50,6 +50,7 @@ spec:
               valueFrom: { fieldRef: { fieldPath: metadata.name } }
             - name: GRAMME_ADVERTISE_ADDR
               value: $(GRAMME_NAME).{{ .Release.Name }}-nodes.$(NAMESPACE).svc:7098
+                {{- with .Values.site.domain }} $(GRAMME_NAME).{{ . }}:7098{{ end }}
             - name: GRAMME_HTTP_ALLOWED_HOSTS
               value: {{ .Release.Name }} {{ .Release.Name }}.$(NAMESPACE) {{ .Release.Name }}.$(NAMESPACE).svc
                 {{ .Release.Name }}.$(NAMESPACE).svc.cluster.local

@@ -21,3 +21,22 @@ spec:
   ports:
     - { name: http, port: 8098, targetPort: http }
     - { name: quic, port: 7098, targetPort: quic, protocol: UDP }
+{{- if and .Values.site.domain .Values.site.loadBalancers }}
+{{- range until (int .Values.nodes) }}
+{{- $pod := printf "%s-%d" $.Release.Name . }}
+---
+# The Service through which the nodes of other sites reach one pod.
+apiVersion: v1
+kind: Service
+metadata:
+  name: {{ $pod }}
+  {{- $name := dict "external-dns.alpha.kubernetes.io/hostname" (printf "%s.%s" $pod $.Values.site.domain) }}
+  annotations: {{- merge $name $.Values.site.annotations | toYaml | nindent 4 }}
+spec:
+  type: LoadBalancer
+  publishNotReadyAddresses: true
+  selector: { statefulset.kubernetes.io/pod-name: {{ $pod }} }
+  ports:
+    - { name: quic, port: 7098, targetPort: quic, protocol: UDP }
+{{- end }}
+{{- end }}

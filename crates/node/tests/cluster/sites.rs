@@ -1,0 +1,100 @@
+//! Tests clusters whose layout has sites, and the links between their nodes.
+
+use anyhow::ensure;
+use gramme_admin::health_check::CheckCode;
+use gramme_config::joining::token::JoinToken;
+use gramme_testkit::proxy::PathFaults;
+use gramme_testkit::redis::RawClient;
+use gramme_testkit::{TestCluster, supervise, wait_for};
+
+use crate::own_certificate::is_verified;
+
+const BLOCKED: PathFaults = PathFaults { is_blocked: true, loss: 0, delay: 0 };
+
+const TWO_SITES: &str = r#"
+    sites = { north = { replicas = 2 }, south = { replicas = 2 } }
+    members = { n1 = { site = "north" }, n2 = { site = "north" }, n3 = { site = "south" }, n4 = { site = "south" } }
+"#;
+
+#[test]
+fn isolated_site_serves_without_one_of_its_nodes() -> anyhow::Result<()> {
+    supervise!();
+    let mut cluster = TestCluster::builder(4).proxy().layout(TWO_SITES.to_owned()).start()?;
+    let south = cluster.http(2);
+    let is_current = |max_lag| {
+        south.get(&format!("/readyz?max_lag={max_lag}")).is_ok_and(|reply| reply.assert_status(200).is_ok())
+    };
+    wait_for("the south knows that it is current", || is_current("10s"))?;
+    cluster.separate(&[2, 3], BLOCKED);
+    south.wait_until_peers_down(2)?;
+    RawClient::connect(cluster.redis(3))?.expect("SET before 1", "+OK\r\n")?;
+    cluster.kill(3)?;
+    south.wait_until_peers_down(3)?;
+
+    let mut client = RawClient::connect(cluster.redis(2))?;
+    client.expect("INCR before\nMSET a 1 b 2\nDBSIZE", ":2\r\n+OK\r\n:3\r\n")?;
+    south.get("/readyz")?.assert_status(200)?;
+    wait_for("the south knows that it is behind", || !is_current("3s"))?;
+    ensure!(south.metric("gramme_site_lag_seconds{site=\"north\"}")? >= 2.0);
+
+    cluster.restart(3)?;
+    cluster.separate(&[2, 3], PathFaults::default());
+    cluster.wait_until_stable()?;
+    RawClient::connect(cluster.redis(0))?.expect("GET before", "$1\r\n2\r\n")
+}
+
+#[test]
+fn every_node_is_verified_under_one_name() -> anyhow::Result<()> {
+    supervise!();
+    let cluster = TestCluster::start(2)?;
+    for address in [0, 1].map(|at| cluster.redis(at).to_string()) {
+        ensure!(is_verified(&address, "node.gramme", &cluster.ca_file())?, "{address}");
+    }
+    Ok(())
+}
+
+#[test]
+fn status_and_metrics_describe_links() -> anyhow::Result<()> {
+    supervise!();
+    let cluster = TestCluster::builder(3).proxy().start()?;
+    let set_link = |faults| [(1, 2), (2, 1)].map(|(from, to)| cluster.proxy().set(from, to, faults));
+    let metric =
+        |name| cluster.http(1).metric(&format!("gramme_peer_{name}{{peer=\"{}\"}}", cluster.node_id(2)?));
+    set_link(PathFaults { is_blocked: false, loss: 20, delay: 100 });
+    wait_for("the metrics show the delay and the loss", || {
+        metric("round_trip_seconds").is_ok_and(|seconds| seconds > 0.02)
+            && metric("packets_lost_total").is_ok_and(|lost| lost > 0.0)
+    })?;
+
+    let link_down = || {
+        let checks = cluster.http(0).status().ok()?.checks;
+        checks.into_iter().find(|check| check.code == CheckCode::LinkDown).map(|check| check.message)
+    };
+    set_link(BLOCKED);
+    wait_for("n1 names the link between n2 and n3", || {
+        link_down().is_some_and(|message| {
+            ["n2", "n3"].iter().all(|name| message.contains(name)) && !message.contains("n1")
+        })
+    })?;
+    set_link(PathFaults::default());
+    wait_for("the warning ends", || link_down().is_none())
+}
+
+/// The first address of a token can lead to another node, if both sites use the same private addresses.
+#[test]
+fn join_passes_over_other_nodes_and_clusters() -> anyhow::Result<()> {
+    supervise!();
+    let (cluster, other) = (TestCluster::start(2)?, TestCluster::start(1)?);
+    let mut token = JoinToken::from_text(&cluster.admin(0, &["token", "create"])?)?;
+    let issuer = std::mem::take(&mut token.addresses);
+    let joining = TestCluster::builder(1).configure()?;
+
+    token.addresses = vec![other.quic_address(0).to_owned(), cluster.quic_address(1).to_owned()];
+    let error = format!("{:#}", joining.admin(0, &["join", &token.to_text()]).expect_err("no issuer"));
+    ensure!(
+        error.contains("a node of another cluster") && error.contains("has not issued the token"),
+        "{error}"
+    );
+    token.addresses.extend(issuer);
+    joining.admin(0, &["join", &token.to_text()]).map(drop)
+}
