@@ -308,6 +308,7 @@ fn run(object: &Object, at: usize, now: u64, has_patches: bool, command: Command
         is_replicated: true,
         stable_before_ms: 0,
         delivered_before_ms: 0,
+        cluster_version: gramme_base::ClusterVersion::LATEST,
         ttl: 0,
         ttl_start_ms: 0,
         max_collection_bytes: 1_000,

@@ -12,6 +12,8 @@ use rustc_apfloat::{Float as _, Round, Status};
 const MAX_TEXT_BYTES: usize = 5 << 10;
 /// The number of decimal places that are printed.
 const PLACES: usize = 17;
+/// The number of [fixed-point](to_fixed) units in 1.
+pub(crate) const SCALE: i128 = 10i128.pow(PLACES as u32);
 
 /// A floating-point number with a 64-bit significand, which may be infinite.
 ///
@@ -65,6 +67,25 @@ impl Float {
     }
 }
 
+/// Adds 0 to a number, and converts the sum to units of its last place. Returns `None` if the text is no number, or
+/// exceeds about 10^21.
+pub(crate) fn to_fixed(text: &[u8]) -> Option<i128> {
+    parse_fixed(&Float::parse(text)?.add_to_text(Float::ZERO)?)
+}
+
+/// Converts the text of a sum to units of its last place, or returns `None` if it is too large.
+pub(crate) fn parse_fixed(sum: &str) -> Option<i128> {
+    let (whole, fraction) = sum.split_once('.').unwrap_or((sum, ""));
+    format!("{whole}{fraction:0<PLACES$}").parse().ok()
+}
+
+/// Prints a number of [fixed-point](to_fixed) units without trailing zeros.
+pub(crate) fn print_fixed(units: i128) -> String {
+    let sign = if units < 0 { "-" } else { "" };
+    let digits = format!("{sign}{}.{:0PLACES$}", (units / SCALE).abs(), (units % SCALE).abs());
+    digits.trim_end_matches('0').trim_end_matches('.').to_owned()
+}
+
 /// Prints `significand` times 2 to the power of `exponent`.
 fn integer_digits(significand: u64, mut exponent: u32) -> String {
     const BASE: u128 = 10u128.pow(18);
@@ -89,13 +110,11 @@ fn integer_digits(significand: u64, mut exponent: u32) -> String {
 
 /// Prints `significand` divided by 2 to the power of `shift`, rounded to the nearest, ties to even.
 fn fraction_digits(significand: u64, shift: u32) -> String {
-    const SCALE: u128 = 10u128.pow(PLACES as u32);
     // The product has at most 121 bits, so any larger shift also gives 0.
-    let scaled = u128::from(significand) * SCALE;
+    let scaled = u128::from(significand) * SCALE.cast_unsigned();
     let shift = shift.min(127);
     let rounded = (scaled + (1 << (shift - 1)) - 1 + ((scaled >> shift) & 1)) >> shift;
-    let digits = format!("{}.{:0PLACES$}", rounded / SCALE, rounded % SCALE);
-    digits.trim_end_matches('0').trim_end_matches('.').to_owned()
+    print_fixed(rounded.cast_signed())
 }
 
 #[cfg(test)]

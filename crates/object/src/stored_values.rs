@@ -59,7 +59,7 @@ impl Object {
         for element in entries.iter().flat_map(|(elements, _)| elements) {
             match &element.value {
                 ElementValue::Field(value) if !is_replaced(element) => values.push(value.clone()),
-                ElementValue::Count(_) => has_counts = true,
+                ElementValue::Count(..) => has_counts = true,
                 _ => {}
             }
         }

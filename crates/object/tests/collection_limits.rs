@@ -25,6 +25,7 @@ fn size(members: usize, writes: &[MemberCommand]) -> usize {
             is_replicated: true,
             stable_before_ms: 0,
             delivered_before_ms: 0,
+            cluster_version: gramme_base::ClusterVersion::LATEST,
             ttl: 0,
             ttl_start_ms: 0,
             max_collection_bytes: MAX_COLLECTION_BYTES,

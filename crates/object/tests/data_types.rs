@@ -3,11 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use gramme_base::ClusterVersion;
 use gramme_object::{
     BitField, BitOperation, Command, CommandContext, CommandError, CommandOutcome, ConflictResolution,
-    Content, Expiry, Freshness, HyperLogLog, IncomingObject, Key, MemberRange, Mutation, MutationError,
-    NewVersion, Object, Overflow, PatchPolicy, Projection, REDIS_TYPE, ReadObject, Replies, Reply, Score,
-    ScoreBound, ScoreCondition, TimeBounds, Timestamp, Value, ValueView, WriteOp,
+    Content, Expiry, Float, Freshness, HyperLogLog, IncomingObject, Key, MemberRange, Mutation,
+    MutationError, NewVersion, Object, Overflow, PatchPolicy, Projection, REDIS_TYPE, ReadObject, Replies,
+    Reply, Score, ScoreBound, ScoreCondition, TimeBounds, Timestamp, Value, ValueView, WriteOp,
 };
 use gramme_vclock::{Actor, Dot};
 use rand::rngs::StdRng;
@@ -37,6 +38,8 @@ struct Replicas {
     /// Whether the replicas other than the first do not lead, and so do not fold concurrent bases.
     keeps_several_bases: bool,
     absorb_percent: usize,
+    /// The cluster version, if it is not the latest.
+    cluster_version: Option<ClusterVersion>,
 }
 
 impl Replicas {
@@ -51,6 +54,7 @@ impl Replicas {
             time,
             new_version,
             node: at as u64,
+            cluster_version: self.cluster_version.unwrap_or(ClusterVersion::LATEST),
             freshness: self.freshness.unwrap_or(Freshness::Partial),
             is_replicated: true,
             stable_before_ms: 0,
@@ -146,6 +150,9 @@ fn command(step: &str) -> Command {
         ["fold"] => Command::Fold,
         ["getdel"] => Command::GetDel,
         ["incr", field] => Command::Increment { field: (field != "0").then(|| named("f", field)), by: 1 },
+        ["float", field, by] => {
+            Command::IncrementFloat { field: (field != "0").then(|| named("f", field)), by: named("", by) }
+        }
         ["expire", millis] => Command::expire(after(millis)),
         ["persist"] => Command::expire(Expiry::Never),
         ["hset", field, value] => Command::SetFields([(named("f", field), named("", value))].into()),
@@ -809,6 +816,85 @@ fn concurrent_decimal_increments_are_all_kept() {
 }
 
 #[test]
+fn concurrent_float_increments_add_up() {
+    let round = |field| {
+        format!(
+            "0 float {field} 0.25,1 float {field} 1.5,2 float {field} -0.75,0 merge 1,1 merge 2,2 merge 0,"
+        )
+    };
+    for (steps, expected) in [
+        (round(0).repeat(50), "value=50"),
+        (round(1).repeat(50), "f1=50"),
+        ("0 set 1e1,1 merge 0,0 float 0 0.5,1 float 0 0.25".to_owned(), "value=10.75"),
+        ("0 incr 0,1 float 0 -1.5".to_owned(), "value=-0.5"),
+        ("0 float 0 0.5,1 float 0 0.5,1 merge 0,1 incr 0".to_owned(), "value=2"),
+        // A collector takes what it has read.
+        ("0 float 0 0.5,1 merge 0,1 getdel,0 float 0 0.25".to_owned(), "value=0.25"),
+        ("0 set 1.5,0 float 0 0.5,1 merge 0,1 getdel".to_owned(), ""),
+    ] {
+        assert_eq!(render_visible(&play(&steps).merged(), 100), expected, "{steps}");
+    }
+}
+
+#[test]
+fn successive_float_increments_round_like_redis() {
+    let amounts =
+        ["0.1", "1234.5678", "-0.3", "1", "1e-20", "9e18", "-9e18", "1.6e21", "-1.6e21", "1e300", "-1e300"];
+    let mut rng = StdRng::seed_from_u64(1);
+    for round in 0..200 {
+        let (field, name, start) = [(0, "value", "0 set 0.70"), (1, "f1", "0 hset 1 7e-1")][round % 2];
+        let mut replicas = play(start);
+        let mut expected = "0.7".to_owned();
+        for _ in 0..20 {
+            let at = rng.random_range(0..3_usize);
+            let by = amounts[rng.random_range(0..4 + round / 2 % 8)];
+            let [one, other] =
+                [&expected[..], by].map(|text| Float::parse(text.as_bytes()).expect("a number"));
+            expected = one.add_to_text(other).expect("a finite sum");
+            replicas.objects[at] = replicas.merged();
+            let reply = replicas.run(at, &[command(&format!("float {field} {by}"))]);
+            assert_eq!(reply, Ok(vec![Ok(Reply::String(Some(expected.clone().into())))]));
+            assert_eq!(render_visible(&replicas.merged(), 100), format!("{name}={expected}"));
+        }
+    }
+}
+
+#[test]
+fn float_counts_do_not_accumulate_across_restarts() {
+    let run = "0 restart now,0 complete incr 0,0 float 0 0.25,0 float 0 0.75,1 merge 0,2 merge 0,0 wait 1,";
+    let replicas = play(&run.repeat(100));
+    assert_eq!(render_visible(&replicas.merged(), 100), "value=200");
+    assert!(stored_bytes(&replicas) < 600);
+}
+
+#[test]
+fn float_count_is_stored_only_from_second_version() {
+    let first = Replicas { now: 100, cluster_version: Some(ClusterVersion::FIRST), ..Replicas::default() };
+    assert_eq!(play_on(first, "0 float 0 1.5").merged().encode(), play("0 set 1.5").merged().encode());
+    let object = play("0 incr 1,0 float 1 -1.5").merged();
+    let hex: String = object.encode().iter().map(|byte| format!("{byte:02x}")).collect();
+    assert_eq!(hex, include_str!("golden/fraction-2.hex").trim());
+}
+
+#[test]
+fn concurrent_float_commands_merge_to_one_of_their_orders() {
+    assert_pairs_merge_to_one_order([
+        "float 0 0.5",
+        "float 0 2",
+        "float 1 0.5",
+        "set 1.5",
+        "set 5",
+        "getset0",
+        "getdel",
+        "del",
+        "expire 200",
+        "hset 1 2.5",
+        "hdel 1",
+        "sadd 1",
+    ]);
+}
+
+#[test]
 fn score_counts_do_not_accumulate_across_restarts() {
     let replicas = play(&"0 restart now,0 complete zincr 1 0.5,1 merge 0,2 merge 0,0 wait 1,".repeat(100));
     assert_eq!(render_visible(&replicas.merged(), 100), "z1=50");
@@ -970,7 +1056,7 @@ fn documented_exception(one: &str, other: &str) -> Option<Exception> {
         ("hsetnx", "incr") if !is_counter => Some(Exception::LastWriterWins),
         (
             "del" | "getdel" | "hdel" | "srem" | "zrem",
-            "getset0" | "hset" | "hsetnx" | "incr" | "sadd" | "zadd" | "zincr" | "pfadd" | "setbit",
+            "getset0" | "hset" | "hsetnx" | "incr" | "float" | "sadd" | "zadd" | "zincr" | "pfadd" | "setbit",
         )
         | ("setkeepttl", "set" | "getset0" | "del" | "getdel" | "expire" | "getex" | "persist") => {
             Some(Exception::Expiry)

@@ -46,6 +46,7 @@ impl Writer {
             is_replicated: true,
             stable_before_ms: 0,
             delivered_before_ms: 0,
+            cluster_version: gramme_base::ClusterVersion::LATEST,
             ttl: 0,
             ttl_start_ms: 0,
             max_collection_bytes: self.max_bytes,

@@ -427,6 +427,7 @@ fn command_context(
         time,
         new_version,
         node: cx.local_id().0,
+        cluster_version: cluster.map.layout().cluster_version(),
         freshness,
         is_replicated: params.w <= copies.max(1),
         stable_before_ms: if object.versions().is_empty() { received_before_ms(local, partition) } else { 0 },

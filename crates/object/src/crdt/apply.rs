@@ -6,7 +6,7 @@
 //! to the store, so a write that has scripts or processes much data runs it on another thread.
 
 use bytes::Bytes;
-use gramme_base::planted;
+use gramme_base::{ClusterVersion, planted};
 use gramme_vclock::{Actor, Context, Dot};
 
 use crate::crdt::element::WriteOrigin;
@@ -35,6 +35,8 @@ pub struct CommandContext {
     pub new_version: NewVersion,
     /// The ID of the coordinating node.
     pub node: u64,
+    /// The version whose formats the write may use.
+    pub cluster_version: ClusterVersion,
     pub freshness: Freshness,
     /// Whether W replicas are known to store the coordinator's versions of the key. If not, they are written
     /// again even if no command changes them.
@@ -356,6 +358,7 @@ impl Object {
             time,
             new_version,
             node,
+            cluster_version,
             freshness,
             is_replicated,
             stable_before_ms,
@@ -400,6 +403,7 @@ impl Object {
             ttl_start: ttl_start_ms.max(now),
             may_take_over,
             is_changed,
+            counts_fractions: cluster_version >= ClusterVersion::SECOND,
             max_string_bytes,
             ..CommandExecutor::new(crdt, origin, now)
         };

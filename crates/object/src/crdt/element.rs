@@ -11,6 +11,7 @@ use gramme_base::planted;
 use gramme_vclock::Actor;
 use smallvec::SmallVec;
 
+use crate::float::{self, SCALE};
 use crate::score::ScoreSum;
 use crate::{Content, HyperLogLog, Score, Timestamp, parse_integer};
 
@@ -75,7 +76,7 @@ pub(crate) enum ElementValue {
     /// A string to which a write has only added, so that it can be united with concurrent ones.
     Extended(Union, Content),
     /// One writer's share of a counter or of a hash field.
-    Count(Count),
+    Count(Unit, Count),
     /// The assigned value of a hash field.
     Field(Bytes),
     /// The presence of a set member.
@@ -93,6 +94,14 @@ pub(crate) enum ElementValue {
     Deadline { expires_at: u64, since: u64 },
     /// The record in a [patch](crate::crdt::patch) that a write has changed or removed an entry.
     Mark,
+}
+
+/// The amount that 1 stands for in the total of a counter's or hash field's count.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Unit {
+    One,
+    /// The last place of a float's text. Sums of such counts are exact, and therefore the same in every order.
+    Fraction,
 }
 
 /// The way in which strings that were extended concurrently are combined.
@@ -145,6 +154,7 @@ impl Element {
     pub(crate) fn is_copy_of(&self, other: &Self) -> bool {
         (self.origin, self.anchor) == (other.origin, other.anchor)
             && std::mem::discriminant(&self.value) == std::mem::discriminant(&other.value)
+            && self.unit() == other.unit()
     }
 
     /// Returns the oldest write whose data the element holds.
@@ -152,8 +162,17 @@ impl Element {
         if matches!(self.value, ElementValue::Extended(..)) { self.anchor } else { self.origin }
     }
 
-    pub(crate) const fn count(&self) -> Option<&Count> {
-        if let ElementValue::Count(count) = &self.value { Some(count) } else { None }
+    /// Returns the unit, if the element is a count of a counter or hash field.
+    pub(crate) const fn unit(&self) -> Option<Unit> {
+        if let ElementValue::Count(unit, _) = self.value { Some(unit) } else { None }
+    }
+
+    /// Returns the total, if the element is a count with this unit.
+    pub(crate) fn total(&self, wanted: Unit) -> Option<i128> {
+        match self.value {
+            ElementValue::Count(unit, count) if unit == wanted => Some(count.total),
+            _ => None,
+        }
     }
 
     pub(crate) const fn score_count(&self) -> Option<&Count<ScoreSum>> {
@@ -163,7 +182,7 @@ impl Element {
     /// Returns the writer and the generation of a count of either type.
     pub(crate) const fn count_owner(&self) -> Option<(Actor, u64)> {
         match &self.value {
-            ElementValue::Count(Count { writer, generation, .. })
+            ElementValue::Count(_, Count { writer, generation, .. })
             | ElementValue::ScoreCount(Count { writer, generation, .. }) => Some((*writer, *generation)),
             _ => None,
         }
@@ -248,31 +267,56 @@ pub(crate) fn remove_overwritten_counts(elements: &mut Vec<Element>) {
     }
 }
 
-/// Returns the assigned integer of a string or hash field, which is 0 if nothing is assigned, or `None` if
-/// the assigned value is not an integer.
-pub(crate) fn assigned_number(elements: &[Element]) -> Option<i64> {
+/// Returns the assigned value of a string or hash field in `unit`, which is 0 if nothing is assigned, or `None` if
+/// it is not such a number.
+pub(crate) fn assigned_amount(elements: &[Element], unit: Unit) -> Option<i128> {
+    let parse = |text: &[u8]| match unit {
+        Unit::One => parse_integer(text).map(i128::from),
+        Unit::Fraction => float::to_fixed(text),
+    };
     match assignment(elements).map(|element| &element.value) {
         Some(ElementValue::String(_) | ElementValue::Extended(..)) => {
-            parse_integer(assigned_string(elements)?.as_body())
+            parse(assigned_string(elements)?.as_body())
         }
-        Some(ElementValue::Field(bytes)) => parse_integer(bytes),
+        Some(ElementValue::Field(bytes)) => parse(bytes),
         _ => Some(0),
     }
 }
 
-/// Returns the assigned integer plus all counts, saturated to 64 bits, or `None` if the assigned value is not
-/// an integer.
+/// Returns the smallest unit among the counts of a string or hash field, or `None` if it has none.
+pub(crate) fn smallest_unit(elements: &[Element]) -> Option<Unit> {
+    elements.iter().filter_map(Element::unit).max()
+}
+
+/// Returns the sum of the counts that have `unit`.
+pub(crate) fn sum_of_counts(elements: &[Element], unit: Unit) -> i128 {
+    elements.iter().filter_map(|element| element.total(unit)).fold(0, i128::saturating_add)
+}
+
+/// Returns the assigned number plus all counts in [`Unit::Fraction`], or `None` if the assigned value is not a number.
+pub(crate) fn fixed_sum(elements: &[Element]) -> Option<i128> {
+    let whole = sum_of_counts(elements, Unit::One).saturating_mul(SCALE);
+    let counted = whole.saturating_add(sum_of_counts(elements, Unit::Fraction));
+    Some(assigned_amount(elements, Unit::Fraction)?.saturating_add(counted))
+}
+
+/// Returns the assigned value plus all counts, or `None` if that is not an integer. A sum of integers saturates to 64 bits.
 pub(crate) fn number(elements: &[Element]) -> Option<i64> {
-    let totals = elements.iter().filter_map(Element::count).map(|count| count.total);
-    let sum = totals.fold(i128::from(assigned_number(elements)?), i128::saturating_add);
+    if smallest_unit(elements) == Some(Unit::Fraction) {
+        let sum = fixed_sum(elements).filter(|sum| sum % SCALE == 0)?;
+        return i64::try_from(sum / SCALE).ok();
+    }
+    let sum = assigned_amount(elements, Unit::One)?.saturating_add(sum_of_counts(elements, Unit::One));
     Some(sum.clamp(i64::MIN.into(), i64::MAX.into()) as i64)
 }
 
-/// Returns the value of a counter or hash field as decimal text, or `None` if it has no counts or is not an
-/// integer.
+/// Returns the value of a counter or hash field as decimal text, or `None` if it has no counts, or they do not fit its
+/// assigned value.
 pub(crate) fn counter_digits(elements: &[Element]) -> Option<String> {
-    elements.iter().find_map(Element::count)?;
-    number(elements).map(|number| number.to_string())
+    match smallest_unit(elements)? {
+        Unit::One => number(elements).map(|number| number.to_string()),
+        Unit::Fraction => fixed_sum(elements).map(float::print_fixed),
+    }
 }
 
 /// Returns the value of a hash field, or an empty string for a set member.

@@ -16,14 +16,16 @@ use bytes::Bytes;
 use gramme_base::planted;
 use gramme_vclock::Actor;
 
-use crate::crdt::element::{self, Count, Element, ElementValue, Kind, NEVER, Union, WriteOrigin, Writer};
+use crate::crdt::element::{
+    self, Count, Element, ElementValue, Kind, NEVER, Union, Unit, WriteOrigin, Writer,
+};
 use crate::crdt::layout::entry_name;
 use crate::crdt::patch::PatchPolicy;
 use crate::crdt::state::{CrdtState, NewState};
 use crate::score::ScoreSum;
 use crate::{
     BitOperation, Command, CommandError, Content, Expiry, Float, HyperLogLog, MemberRange, Reply, Score,
-    ScoreCondition, SortedSet, ValueView, limits,
+    ScoreCondition, SortedSet, ValueView, float, limits,
 };
 
 /// How long a CRDT counter that was read and deleted in one command keeps its per-node counts, in
@@ -50,6 +52,8 @@ pub(crate) struct CommandExecutor {
     /// The most counts of this node's earlier actors that a command has found in one value, and could not take over.
     pub(crate) earlier_counts: usize,
     pub(crate) is_changed: bool,
+    /// Whether float increments add to counts. Otherwise they assign their result.
+    pub(crate) counts_fractions: bool,
     /// The size to which a command may grow a string, in bytes.
     pub(crate) max_string_bytes: usize,
 }
@@ -68,6 +72,7 @@ impl CommandExecutor {
             may_take_over,
             earlier_counts: 0,
             is_changed,
+            counts_fractions: false,
             max_string_bytes: limits::MAX_VALUE_BYTES,
         }
     }
@@ -202,7 +207,9 @@ impl CommandExecutor {
             // `CrdtWrite` passes scripts to an interpreter, and calls `fold`.
             Command::Script(_) | Command::Fold => return Err(CommandError::WrongType),
         };
-        let creates_key = !exists && (command.can_grow() || matches!(command, Command::Increment { .. }));
+        let creates_key = !exists
+            && (command.can_grow()
+                || matches!(command, Command::Increment { .. } | Command::IncrementFloat { .. }));
         if creates_key && number.is_some() && self.ttl > 0 {
             self.expire(self.resolve_expiry(Expiry::BucketDefault));
         }
@@ -400,12 +407,25 @@ impl CommandExecutor {
         };
         let current = current.map_or(Some(Float::ZERO), |text| Float::parse(&text));
         let (current, by) = current.zip(Float::parse(by)).ok_or(CommandError::NotAFloat)?;
-        let sum = Bytes::from(current.add_to_text(by).ok_or(CommandError::NotFinite)?);
+        let sum = current.add_to_text(by).ok_or(CommandError::NotFinite)?;
+        let is_counted = self.counts_fractions && self.count_up_to(field, &sum).is_some();
+        let sum = Bytes::from(sum);
         match field {
+            _ if is_counted => {}
             Some(field) => drop(self.set_field(field, &sum)),
             None => self.rewrite(|| Content::from_body(&sum)),
         }
         Ok(sum)
+    }
+
+    /// Adds to this actor's count so that the value reads as `sum`, with Redis' rounding errors. Returns `None` if the numbers
+    /// are too large for counts, and the caller must assign the value.
+    fn count_up_to(&mut self, field: Option<&Bytes>, sum: &str) -> Option<()> {
+        let name = field.map(|field| &field[..]);
+        let target = float::parse_fixed(sum)?;
+        let delta = target.checked_sub(element::fixed_sum(&self.state.elements(name))?)?;
+        self.count(field, Unit::Fraction, delta);
+        (element::fixed_sum(&self.state.elements(name)) == Some(target)).then_some(())
     }
 
     /// Removes up to `count` random members.
@@ -536,10 +556,15 @@ impl CommandExecutor {
         let elements = self.state.elements(field.map(|field| &field[..]));
         let number = element::number(&elements).ok_or(CommandError::NotAnInteger)?;
         let sum = number.checked_add(by).ok_or(CommandError::Overflow)?;
+        self.count(field, Unit::One, by.into());
+        Ok(sum)
+    }
+
+    /// Records an increment of a counter or hash field.
+    fn count(&mut self, field: Option<&Bytes>, unit: Unit, delta: i128) {
         self.state.key_elements_mut().retain(|element| !element.is_counter_reset());
         self.take_over_counts(Kind::Hash, field);
-        self.add(field, by.into(), None);
-        Ok(sum)
+        self.add(field, unit, delta, None);
     }
 
     /// Resets a counter to 0 by subtracting what this node has observed, which preserves concurrent
@@ -547,46 +572,48 @@ impl CommandExecutor {
     ///
     /// Each amount is subtracted separately and anchored at the write that added it, so that a concurrent
     /// delete of that write does not leave the counter negative. Returns the latest anchor, or `None` if the
-    /// string is not an integer.
+    /// string is neither an integer nor a float counter.
     ///
     /// An integer without counts is removed instead. No write changes it in place, and an erasure could not remove its subtraction.
     fn drain_counter(&mut self) -> Option<WriteOrigin> {
         let elements = self.state.key_elements_mut();
-        let assigned = element::assigned_number(elements).filter(|_| !planted!(CrdtOverwriteCounter))?;
-        let has_counts = elements.iter().any(|element| element.count().is_some());
-        if !has_counts
+        let counted_unit = element::smallest_unit(elements);
+        let assigned_unit = counted_unit.unwrap_or(Unit::One);
+        let assigned =
+            element::assigned_amount(elements, assigned_unit).filter(|_| !planted!(CrdtOverwriteCounter))?;
+        if counted_unit.is_none()
             && assigned != 0
             && let Some(anchor) = element::assignment(elements).map(|element| element.anchor)
         {
             elements.retain(Element::is_deadline);
-            self.add(None, 0, Some(anchor));
+            self.add(None, Unit::One, 0, Some(anchor));
             return Some(anchor);
         }
         elements.retain(|element| !element.is_counter_reset());
         self.take_over_counts(Kind::String, None);
         let elements = self.state.key_elements_mut();
-        let mut amounts: BTreeMap<WriteOrigin, i128> = element::assignment(elements)
-            .map(|element| (element.anchor, assigned.into()))
-            .into_iter()
-            .collect();
-        for (anchor, count) in elements.iter().filter_map(|element| Some((element.anchor, element.count()?)))
-        {
-            let amount = amounts.entry(anchor).or_default();
-            *amount = amount.saturating_add(count.total);
+        let assignment =
+            element::assignment(elements).map(|element| ((element.anchor, assigned_unit), assigned));
+        let mut amounts: BTreeMap<(WriteOrigin, Unit), i128> = assignment.into_iter().collect();
+        for element in elements.iter() {
+            if let ElementValue::Count(unit, count) = element.value {
+                let amount = amounts.entry((element.anchor, unit)).or_default();
+                *amount = amount.saturating_add(count.total);
+            }
         }
-        let Some((&latest, _)) = amounts.last_key_value() else {
-            self.add(None, 0, None);
+        let Some((&(latest, _), _)) = amounts.last_key_value() else {
+            self.add(None, Unit::One, 0, None);
             return Some(self.origin);
         };
-        for (anchor, amount) in amounts.into_iter().filter(|(_, amount)| *amount != 0) {
-            self.add(None, amount.saturating_neg(), (!planted!(CrdtUnanchoredDrain)).then_some(anchor));
+        for ((anchor, unit), amount) in amounts.into_iter().filter(|(_, amount)| *amount != 0) {
+            self.add(None, unit, amount.saturating_neg(), (!planted!(CrdtUnanchoredDrain)).then_some(anchor));
         }
         Some(latest)
     }
 
     /// Drains a counter and marks it as absent. Returns `false` if the key is not a counter.
     fn delete_counter(&mut self, deadline: u64) -> bool {
-        let has_counts = self.state.key_elements_mut().iter().any(|element| element.count().is_some());
+        let has_counts = element::smallest_unit(self.state.key_elements_mut()).is_some();
         let Some(anchor) = has_counts.then(|| self.drain_counter()).flatten() else { return false };
         let origin = self.origin;
         let value = ElementValue::CounterReset(self.now + DRAINED_COUNTER_TTL_MS);
@@ -607,11 +634,12 @@ impl CommandExecutor {
     /// Adds `delta` to this actor's count with the given anchor, or to the one that is anchored at itself.
     ///
     /// The count keeps its origin, so that a reset on another node removes the entire count.
-    fn add(&mut self, field: Option<&Bytes>, delta: i128, anchor: Option<WriteOrigin>) {
+    fn add(&mut self, field: Option<&Bytes>, unit: Unit, delta: i128, anchor: Option<WriteOrigin>) {
         let origin = self.origin;
         let elements = self.counter_mut(Kind::Hash, field);
         for element in elements.iter_mut() {
-            if let ElementValue::Count(count) = &mut element.value
+            if let ElementValue::Count(has, count) = &mut element.value
+                && *has == unit
                 && count.writer == origin.actor
                 && element.anchor == anchor.unwrap_or(element.origin)
             {
@@ -623,11 +651,11 @@ impl CommandExecutor {
                 return;
             }
         }
-        let value = ElementValue::Count(Count { writer: origin.actor, generation: 0, total: delta });
+        let value = ElementValue::Count(unit, Count { writer: origin.actor, generation: 0, total: delta });
         elements.push(Element { origin, anchor: anchor.unwrap_or(origin), value });
     }
 
-    /// Combines all counts that this node has written to a counter, hash field or score into the oldest one, if
+    /// Combines all counts that this node has written to a counter, hash field or score into the oldest one of their unit, if
     /// some belong to its earlier actors.
     fn take_over_counts(&mut self, kind: Kind, field: Option<&Bytes>) {
         let actor = self.origin.actor;
@@ -643,24 +671,24 @@ impl CommandExecutor {
             return;
         }
         let is_ours = |(writer, _): (Actor, u64)| writer == actor || earlier.contains(&writer);
-        let ours: Vec<Element> =
-            elements.extract_if(.., |element| element.count_owner().is_some_and(is_ours)).collect();
-        let generations = ours.iter().filter_map(Element::count_owner).map(|(_, generation)| generation);
-        let generation = generations.max().unwrap_or(0).saturating_add(1);
-        let value = if kind == Kind::SortedSet {
-            let totals = ours.iter().filter_map(Element::score_count).map(|count| count.total);
-            let total = totals.fold(ScoreSum::default(), ScoreSum::plus);
-            ElementValue::ScoreCount(Count { writer: actor, generation, total })
-        } else {
-            let totals = ours.iter().filter_map(Element::count).map(|count| count.total);
-            ElementValue::Count(Count {
-                writer: actor,
-                generation,
-                total: totals.fold(0, i128::saturating_add),
-            })
-        };
-        let oldest = ours.into_iter().min_by_key(|element| (element.anchor, element.origin));
-        elements.extend(oldest.map(|oldest| Element { value, ..oldest }));
+        // The counts of a score have no unit.
+        for unit in [None, Some(Unit::One), Some(Unit::Fraction)] {
+            let is_combined =
+                |element: &mut Element| element.unit() == unit && element.count_owner().is_some_and(is_ours);
+            let ours: Vec<Element> = elements.extract_if(.., is_combined).collect();
+            let generations = ours.iter().filter_map(Element::count_owner).map(|(_, generation)| generation);
+            let generation = generations.max().unwrap_or(0).saturating_add(1);
+            let value = if let Some(unit) = unit {
+                let total = element::sum_of_counts(&ours, unit);
+                ElementValue::Count(unit, Count { writer: actor, generation, total })
+            } else {
+                let totals = ours.iter().filter_map(Element::score_count).map(|count| count.total);
+                let total = totals.fold(ScoreSum::default(), ScoreSum::plus);
+                ElementValue::ScoreCount(Count { writer: actor, generation, total })
+            };
+            let oldest = ours.into_iter().min_by_key(|element| (element.anchor, element.origin));
+            elements.extend(oldest.map(|oldest| Element { value, ..oldest }));
+        }
     }
 }
 

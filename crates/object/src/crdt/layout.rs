@@ -28,6 +28,7 @@
 //! | 8 | score count | `varint` writer index, `varint` generation, `f64` rounded total, `f64` rounding error |
 //! | 9 | extended bitmap | As for a string |
 //! | 10 | extended HyperLogLog | As for a string |
+//! | 11 | count in units of 10^-17, from cluster version 2 on | As for a count |
 //!
 //! The kind is that of the entries: 0 if there are none, 1 for a hash, 2 for a set and 3 for a sorted set.
 //! A patch or excerpt has a kind even if it has no entries. Each entry of a patch ends with at least one mark.
@@ -52,7 +53,7 @@ use gramme_vclock::{Actor, Dot};
 use smallvec::SmallVec;
 
 use crate::crdt::element::{
-    self, Count, EVERY_ACTOR, Element, ElementValue, Kind, NEVER, Union, WriteOrigin, Writer,
+    self, Count, EVERY_ACTOR, Element, ElementValue, Kind, NEVER, Union, Unit, WriteOrigin, Writer,
 };
 use crate::score::ScoreSum;
 use crate::{Content, Score, Timestamp, limits};
@@ -68,6 +69,7 @@ const TAG_SCORE: u8 = 7;
 const TAG_SCORE_COUNT: u8 = 8;
 const TAG_BITMAP: u8 = 9;
 const TAG_HYPERLOGLOG: u8 = 10;
+const TAG_FRACTION_COUNT: u8 = 11;
 const MAX_TAG: u8 = TAG_HYPERLOGLOG;
 const TAG_HAS_ANCHOR: u8 = 0x80;
 
@@ -394,8 +396,8 @@ impl EncodedState {
             RawValue::Extended(union, bytes) => {
                 ElementValue::Extended(union, Content::from_bytes(self.share(bytes)).ok()?)
             }
-            RawValue::Count { writer, generation, total } => {
-                ElementValue::Count(Count { writer: actor(writer)?, generation, total })
+            RawValue::Count { unit, writer, generation, total } => {
+                ElementValue::Count(unit, Count { writer: actor(writer)?, generation, total })
             }
             RawValue::Field(bytes) => ElementValue::Field(self.share(bytes)),
             RawValue::Member => ElementValue::Member,
@@ -753,7 +755,7 @@ struct RawElement<'a> {
 enum RawValue<'a> {
     String(&'a [u8]),
     Extended(Union, &'a [u8]),
-    Count { writer: usize, generation: u64, total: i128 },
+    Count { unit: Unit, writer: usize, generation: u64, total: i128 },
     Field(&'a [u8]),
     Member,
     Mark,
@@ -782,12 +784,13 @@ impl<'a> RawElement<'a> {
             TAG_STRING => RawValue::String(get_bytes(input)?),
             TAG_BITMAP => RawValue::Extended(Union::Bitmap, get_bytes(input)?),
             TAG_HYPERLOGLOG => RawValue::Extended(Union::HyperLogLog, get_bytes(input)?),
-            TAG_COUNT => {
+            tag @ (TAG_COUNT | TAG_FRACTION_COUNT) => {
+                let unit = if tag == TAG_COUNT { Unit::One } else { Unit::Fraction };
                 let writer = get_varint(input)?;
                 let generation = get_varint(input)?;
                 let zigzag: u128 = get_varint(input)?;
                 let total = (zigzag >> 1).cast_signed() ^ -(zigzag & 1).cast_signed();
-                RawValue::Count { writer, generation, total }
+                RawValue::Count { unit, writer, generation, total }
             }
             TAG_FIELD => RawValue::Field(get_bytes(input)?),
             TAG_MEMBER => RawValue::Member,
@@ -911,7 +914,8 @@ impl<'a> Encoder<'a> {
             ElementValue::String(_) => TAG_STRING,
             ElementValue::Extended(Union::Bitmap, _) => TAG_BITMAP,
             ElementValue::Extended(Union::HyperLogLog, _) => TAG_HYPERLOGLOG,
-            ElementValue::Count(_) => TAG_COUNT,
+            ElementValue::Count(Unit::One, _) => TAG_COUNT,
+            ElementValue::Count(Unit::Fraction, _) => TAG_FRACTION_COUNT,
             ElementValue::Field(_) => TAG_FIELD,
             ElementValue::Member => TAG_MEMBER,
             ElementValue::Mark => TAG_MARK,
@@ -930,7 +934,7 @@ impl<'a> Encoder<'a> {
             ElementValue::String(content) | ElementValue::Extended(_, content) => {
                 put_bytes(out, content.as_bytes());
             }
-            ElementValue::Count(Count { writer, generation, total }) => {
+            ElementValue::Count(_, Count { writer, generation, total }) => {
                 put_varint(out, index(*writer));
                 put_varint(out, (*generation).into());
                 put_varint(out, (total << 1 ^ total >> 127).cast_unsigned());
@@ -1186,7 +1190,8 @@ mod tests {
     #[test]
     fn extreme_totals_round_trip() {
         for total in [i128::MIN, -65, -1, 0, 64, i128::MAX] {
-            let count = ElementValue::Count(Count { writer: ORIGIN.actor, generation: u64::MAX, total });
+            let count =
+                ElementValue::Count(Unit::One, Count { writer: ORIGIN.actor, generation: u64::MAX, total });
             let state = EncodedState::parse(&encode(Kind::Hash, &["a"], &count).into()).expect("valid state");
             assert_eq!(
                 state.elements(state.find(b"a").expect("entry exists")),

@@ -557,7 +557,7 @@ impl CrdtState {
             self.changes.values_mut().flatten().chain(&mut self.key_elements)
         {
             // Counts must stay later than the assignments to which they add.
-            let limit = if matches!(value, ElementValue::Count(_) | ElementValue::ScoreCount(_)) {
+            let limit = if matches!(value, ElementValue::Count(..) | ElementValue::ScoreCount(_)) {
                 to
             } else {
                 to.prev()

@@ -37,6 +37,7 @@ fn after_commands(object: &Object, dot: Dot, now_ms: u64, commands: Vec<Command>
         is_replicated: true,
         stable_before_ms: 0,
         delivered_before_ms: 0,
+        cluster_version: gramme_base::ClusterVersion::LATEST,
         ttl: 0,
         ttl_start_ms: 0,
         max_collection_bytes: 1 << 20,

@@ -93,6 +93,7 @@ impl Remote {
             is_replicated: true,
             stable_before_ms: 0,
             delivered_before_ms: 0,
+            cluster_version: gramme_base::ClusterVersion::LATEST,
             ttl: 0,
             ttl_start_ms: 0,
             max_collection_bytes: Limits::DEFAULT.collection_bytes,

@@ -196,6 +196,7 @@ mod tests {
             is_replicated: true,
             stable_before_ms: 0,
             delivered_before_ms: 0,
+            cluster_version: gramme_base::ClusterVersion::LATEST,
             ttl: 0,
             ttl_start_ms: 0,
             max_collection_bytes: 1_000,
