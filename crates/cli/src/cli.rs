@@ -258,7 +258,7 @@ pub(crate) enum DevCommand {
         /// The node's failure zone. The replicas of a key are spread across zones
         #[arg(long, default_value = "")]
         zone: String,
-        /// The node's site, which is required if the cluster has sites
+        /// The node's site, which is required if the cluster has sites. A new site gets one replica
         #[arg(long, default_value = "")]
         site: String,
         /// The node's capacity relative to the other nodes

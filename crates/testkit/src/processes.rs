@@ -1,5 +1,6 @@
 //! Signals processes, and inspects their state, logs and disk usage.
 
+use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -99,4 +100,23 @@ pub fn disk_usage(directory: &Path) -> u64 {
         metadata => metadata.map_or(0, |metadata| metadata.blocks() * 512),
     };
     entries.map(size).sum()
+}
+
+/// Returns the IPv4 UDP ports of the process that has bound `port`, or none if it has closed that port.
+pub(crate) fn udp_ports_beside(port: u16) -> Vec<u16> {
+    let table = std::fs::read_to_string("/proc/net/udp").unwrap_or_default();
+    let parse = |line: &str| {
+        let columns: Vec<_> = line.split_whitespace().collect();
+        let port = u16::from_str_radix(columns.get(1)?.split_once(':')?.1, 16).ok()?;
+        Some((PathBuf::from(format!("socket:[{}]", columns.get(9)?)), port))
+    };
+    let sockets: BTreeMap<_, _> = table.lines().filter_map(parse).collect();
+    let ports_of = |process: std::fs::DirEntry| {
+        let files = std::fs::read_dir(process.path().join("fd")).into_iter().flatten().flatten();
+        files
+            .filter_map(|file| sockets.get(&std::fs::read_link(file.path()).ok()?).copied())
+            .collect::<Vec<_>>()
+    };
+    let processes = std::fs::read_dir("/proc").into_iter().flatten().flatten();
+    processes.map(ports_of).find(|ports| ports.contains(&port)).unwrap_or_default()
 }

@@ -3,9 +3,9 @@
 //! It can drop or delay datagrams, block one direction or act as a link between sites, and does not need root privileges.
 //!
 //! The ring contains the proxy's addresses, while the nodes listen on other ports, so all connections between
-//! nodes go through the proxy. The proxy identifies the sender by its source port. It forwards datagrams from
-//! a separate socket for each pair of nodes, so that replies also pass through the proxy. Other senders, such as
-//! `gramme join`, are not subject to faults.
+//! nodes go through the proxy. The proxy identifies the sender by its source port, or by that port's process if a node
+//! dials from a new one. It forwards datagrams from a separate socket for each pair of nodes, so that replies also pass
+//! through the proxy. Other senders, such as `gramme join`, are not subject to faults.
 
 use std::collections::{BTreeMap, BinaryHeap};
 use std::net::{SocketAddr, UdpSocket};
@@ -16,6 +16,8 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use rand::RngExt;
+
+use crate::processes::udp_ports_beside;
 
 /// The socket read timeout, after which a proxy thread checks whether it should stop.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -138,7 +140,7 @@ impl Proxy {
             std::thread::spawn(move || {
                 let mut pairs = BTreeMap::new();
                 let connect = |source: SocketAddr| {
-                    let from = connectors.iter().position(|connector| *connector == source).unwrap_or(others);
+                    let from = sending_node(&connectors, source).unwrap_or(others);
                     let back = bind(([127, 0, 0, 1], 0).into()).expect("an ephemeral port is free");
                     // Replies go to the connecting node, from the address that it connected to.
                     let receiver = Arc::clone(&back);
@@ -223,6 +225,14 @@ impl Forwarder {
         // The delivery thread exits only after the last sender is dropped.
         let _ = self.delayed.send(late);
     }
+}
+
+/// Returns the index of the node that owns the socket `source`, given the address at which each node listens.
+fn sending_node(listen: &[SocketAddr], source: SocketAddr) -> Option<usize> {
+    listen.iter().position(|address| *address == source).or_else(|| {
+        let ports = udp_ports_beside(source.port());
+        listen.iter().position(|address| ports.contains(&address.port()))
+    })
 }
 
 fn bind(address: SocketAddr) -> std::io::Result<Arc<UdpSocket>> {

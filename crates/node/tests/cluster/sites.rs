@@ -5,7 +5,9 @@ use gramme_admin::health_check::CheckCode;
 use gramme_config::joining::token::JoinToken;
 use gramme_testkit::proxy::PathFaults;
 use gramme_testkit::redis::RawClient;
+use gramme_testkit::supervisor::log_directory;
 use gramme_testkit::{TestCluster, supervise, wait_for};
+use xtask::run::text;
 
 use crate::own_certificate::is_verified;
 
@@ -27,20 +29,33 @@ fn isolated_site_serves_without_one_of_its_nodes() -> anyhow::Result<()> {
     wait_for("the south knows that it is current", || is_current("10s"))?;
     cluster.separate(&[2, 3], BLOCKED);
     south.wait_until_peers_down(2)?;
-    RawClient::connect(cluster.redis(3))?.expect("SET before 1", "+OK\r\n")?;
+    RawClient::connect(cluster.redis(3))?.expect("SET before 1", "+OK|")?;
     cluster.kill(3)?;
     south.wait_until_peers_down(3)?;
 
     let mut client = RawClient::connect(cluster.redis(2))?;
-    client.expect("INCR before\nMSET a 1 b 2\nDBSIZE", ":2\r\n+OK\r\n:3\r\n")?;
+    client.expect("INCR before\nMSET a 1 b 2\nDBSIZE", ":2|+OK|:3|")?;
     south.get("/readyz")?.assert_status(200)?;
     wait_for("the south knows that it is behind", || !is_current("3s"))?;
     ensure!(south.metric("gramme_site_lag_seconds{site=\"north\"}")? >= 2.0);
 
     cluster.restart(3)?;
     cluster.separate(&[2, 3], PathFaults::default());
-    cluster.wait_until_stable()?;
-    RawClient::connect(cluster.redis(0))?.expect("GET before", "$1\r\n2\r\n")
+    cluster.admin(2, &["status", "--wait"])?;
+    RawClient::connect(cluster.redis(0))?.expect("GET before", "$1|2|")
+}
+
+#[test]
+fn third_site_leaves_others_their_replicas() -> anyhow::Result<()> {
+    supervise!();
+    let parent = log_directory()?;
+    let directory = parent.path().join("cluster");
+    let dev = TestCluster::builder(0).directory(&directory).start_dev(&["--sites", "north,south"])?;
+    dev.run(&["dev", "add", "--site", "west", "--dir", text(&directory)?])?;
+    let sites = dev.http(0).status()?.sites;
+    let replicas = Vec::from_iter(sites.iter().map(|site| (site.layout.name.as_str(), site.layout.replicas)));
+    ensure!(replicas == [("north", 2), ("south", 2), ("west", 1)], "{replicas:?}");
+    Ok(())
 }
 
 #[test]

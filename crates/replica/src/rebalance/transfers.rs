@@ -298,7 +298,7 @@ impl GlobalStep<'_> {
         progress
     }
 
-    /// Returns the members that have been down for longer than a new connection takes.
+    /// Returns the members that this node has not reached for longer than a new connection takes.
     fn unreachable_members(&self) -> Vec<NodeId> {
         const RECONNECT_US: u64 = 10_000_000;
         let (layout, peers, cx) = (self.cluster.map.layout(), &self.cluster.peers, &self.shard.cx);
@@ -308,7 +308,7 @@ impl GlobalStep<'_> {
         let is_unreachable = |node: &NodeId| {
             let (since, _) = peers.times(*node);
             *node != cx.local_id()
-                && peers.state(*node) == MemberState::Down
+                && peers.state(*node) != MemberState::Alive
                 && cx.now.monotonic.since(since) >= RECONNECT_US
         };
         layout.members().iter().map(|member| member.id).filter(is_unreachable).collect()

@@ -40,7 +40,7 @@ pub(crate) fn add(directory: Option<&Path>, zone: &str, site: &str, weight: u32)
     let (dev, guard) = DevCluster::lock(directory)?;
     dev.check_not_partitioned()?;
     let client = dev.client_for_other_node("")?;
-    check_site(&client, site)?;
+    let new_site = change_of_sites(&client, site)?;
     check_can_add(&dev, if site.is_empty() { zone } else { site })?;
     check_no_staged_plan(&client)?;
     let (node, spec) = join_new(&dev)?;
@@ -53,20 +53,29 @@ pub(crate) fn add(directory: Option<&Path>, zone: &str, site: &str, weight: u32)
             .as_bytes(),
     )?;
     dev.wait_until_seen(&id, NodeList::Unassigned)?;
-    change(&client, &Change::Add { node: id, zone: zone.to_owned(), site: site.to_owned(), weight })?;
+    change(
+        &client,
+        &Change::Add { node: id, zone: zone.to_owned(), site: site.to_owned(), weight },
+        new_site.as_ref(),
+    )?;
     wait_until_stable(&client)?;
     write_stdout(format!("{} has received its partitions\n", spec.name).as_bytes())
 }
 
-/// Checks that `site` exists, or is empty if the cluster has no sites.
-fn check_site(client: &HttpClient, site: &str) -> anyhow::Result<()> {
-    let gramme_admin::ring::RingResponse { sites, .. } = client.get_json("/admin/ring")?;
+/// Returns the change that gives a new `site` one replica. Fails unless `site` is empty exactly if the cluster has no sites.
+fn change_of_sites(client: &HttpClient, site: &str) -> anyhow::Result<Option<Change>> {
+    let RingResponse { mut sites, .. } = client.get_json("/admin/ring")?;
     match (sites.is_empty(), site.is_empty()) {
         (true, false) => Err(exit_error(USAGE, "the cluster has no sites; omit --site")),
-        (false, _) if !sites.contains_key(site) => {
-            Err(exit_error(USAGE, format!("specify a --site: one of {:?}", Vec::from_iter(sites.keys()))))
+        (false, true) => {
+            let names = Vec::from_iter(sites.keys());
+            Err(exit_error(USAGE, format!("specify a --site: one of {names:?}, or a new name")))
         }
-        _ => Ok(()),
+        (false, false) if !sites.contains_key(site) => {
+            sites.insert(site.to_owned(), 1);
+            Ok(Some(Change::SetSites { replicas: sites }))
+        }
+        _ => Ok(None),
     }
 }
 
@@ -132,7 +141,7 @@ pub(crate) fn remove(DevNode { node: name, dir }: &DevNode) -> anyhow::Result<()
         eprintln!("gramme: {name} has already left the cluster or is leaving");
     } else {
         check_no_staged_plan(&client)?;
-        change(&client, &Change::Remove { node: node.id.clone() })?;
+        change(&client, &Change::Remove { node: node.id.clone() }, None)?;
     }
     wait_until_stable(&client)?;
     wait_for("the node to stop serving", START_TIMEOUT, || (!dev.is_responding(node)).then_some(()))?;
@@ -210,9 +219,9 @@ fn check_no_staged_plan(client: &HttpClient) -> anyhow::Result<()> {
 }
 
 /// Stages a cluster layout change, shows its effect, and commits it.
-fn change(client: &HttpClient, change: &Change) -> anyhow::Result<()> {
+fn change(client: &HttpClient, change: &Change, of_sites: Option<&Change>) -> anyhow::Result<()> {
     for attempt in 1.. {
-        let view = plan::stage(client, vec![change.clone()])?;
+        let view = plan::stage(client, of_sites.into_iter().chain([change]).cloned().collect())?;
         let response = client.send(&HttpRequest::json("/admin/plan/commit", Vec::new()))?;
         let is_done = response.status == 200 || is_applied(client, change)?;
         // Another change was committed first, or the outcome is unknown. Stage the change again.
