@@ -626,10 +626,14 @@ fn too_few_replicas(status: &StatusResponse) -> Option<HealthCheck> {
 
 /// Reports a replication factor that is too low to tolerate a node failure.
 fn low_replication(status: &StatusResponse) -> Option<HealthCheck> {
-    let n = Some(status.n).filter(|n| *n == 1 || status.wanted_n.max(*n) < DEFAULT_N)?;
+    // With sites, one of two owners serves while the other is down.
+    let has_sites = !status.sites.is_empty();
+    let n = Some(status.n).filter(|n| *n == 1 || !has_sites && status.wanted_n.max(*n) < DEFAULT_N)?;
     let first =
         if status.nodes.len() >= usize::from(DEFAULT_N) { "" } else { " once the cluster has three nodes" };
-    let more = if status.wanted_n < DEFAULT_N {
+    let more = if has_sites {
+        "Add nodes, raise the replicas in the layout file, and run `gramme plan apply FILE`.".to_owned()
+    } else if status.wanted_n < DEFAULT_N {
         format!("Run `gramme plan set-replicas {DEFAULT_N}`{first}.")
     } else {
         "Add nodes.".to_owned()

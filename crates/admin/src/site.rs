@@ -96,7 +96,7 @@ pub fn plan_table(sites: &[SiteLayout]) -> Table {
         "site",
         "nodes",
         "replicas",
-        "serves alone",
+        "serves alone (default quorums)",
         "alone, also has",
     ]);
     for site in sites {
@@ -114,7 +114,14 @@ pub fn plan_table(sites: &[SiteLayout]) -> Table {
 /// Formats the sites of the status, with a star after the local one.
 pub fn status_table(sites: &[SiteStatus]) -> Table {
     let mut table = Table::new();
-    let header = ["site", "up", "replicas", "serves alone", "alone, also has", "we have its writes until"];
+    let header = [
+        "site",
+        "up",
+        "replicas",
+        "serves alone (default quorums)",
+        "alone, also has",
+        "we have its writes until",
+    ];
     table.load_style(presets::NOTHING).set_header(header);
     for SiteStatus { layout, is_local, up, received } in sites {
         table.add_row([
@@ -147,5 +154,6 @@ pub(crate) fn sites_behind(sites: &[SiteStatus]) -> Vec<HealthCheck> {
             format!("{finding}. Clients that move to {local} can miss them until the sites have caught up.");
         Some(HealthCheck::new(CheckCode::SiteBehind, message))
     };
-    sites.iter().filter_map(check).collect()
+    // The writes of a site whose nodes were removed can no longer arrive.
+    sites.iter().filter(|site| site.layout.replicas > 0).filter_map(check).collect()
 }

@@ -320,6 +320,7 @@ pub(crate) fn render_change(change: &PlanChange) -> String {
         PlanChange::Split => "split partitions".to_owned(),
         PlanChange::Upgrade => "upgrade the cluster version".to_owned(),
         PlanChange::Weight(id, weight) => format!("set weight of {id} to {weight}"),
+        PlanChange::Zone(id, zone) if zone.is_empty() => format!("remove the zone of {id}"),
         PlanChange::Zone(id, zone) => format!("set zone of {id} to {zone}"),
         PlanChange::Replicas(count) => format!("set replicas to {count}"),
     }

@@ -828,6 +828,11 @@ fn concurrent_float_increments_add_up() {
         ("0 set 1e1,1 merge 0,0 float 0 0.5,1 float 0 0.25".to_owned(), "value=10.75"),
         ("0 incr 0,1 float 0 -1.5".to_owned(), "value=-0.5"),
         ("0 float 0 0.5,1 float 0 0.5,1 merge 0,1 incr 0".to_owned(), "value=2"),
+        ("0 set 1.5,0 float 0 0.5,0 incr 0".to_owned(), "value=3"),
+        // The assignment hides the concurrent integer increment.
+        ("0 set 1.5,1 incr 0,0 merge 1,1 merge 0,0 float 0 1,1 float 0 1".to_owned(), "value=3.5"),
+        // The sum of these would not fit.
+        ("0 float 0 9e20,1 float 0 9e20".to_owned(), "value=900000000000000000000"),
         // A collector takes what it has read.
         ("0 float 0 0.5,1 merge 0,1 getdel,0 float 0 0.25".to_owned(), "value=0.25"),
         ("0 set 1.5,0 float 0 0.5,1 merge 0,1 getdel".to_owned(), ""),

@@ -142,8 +142,17 @@ impl GlobalStep<'_> {
     pub(crate) fn all_sites_received_until_ms(&self) -> u64 {
         let layout = self.cluster.map.layout();
         let own_site = layout.site_of(self.shard.cx.local_id());
-        let sources =
-            layout.roster().sites.iter().filter(|site| site.replicas > 0 && own_site != Some(&site.name));
+        // A site without owners is lost or not in use yet, so waiting brings none of its writes.
+        let map = &self.cluster.map;
+        let has_owners = |site: &str| {
+            let mut owners = map.representative_partitions().iter().flat_map(|id| map.read_owners(*id));
+            owners.any(|owner| layout.site_of(owner) == Some(site))
+        };
+        let sources = layout
+            .roster()
+            .sites
+            .iter()
+            .filter(|site| site.replicas > 0 && own_site != Some(&site.name) && has_owners(&site.name));
         let times = sources.map(|site| self.cluster.site_reports.received_until_ms(&site.name).unwrap_or(0));
         times.min().unwrap_or(u64::MAX)
     }
@@ -156,6 +165,7 @@ impl GlobalStep<'_> {
         let status = |summary: SiteSummary| {
             let is_local = own_site == Some(&summary.name);
             let received_until_ms = cluster.site_reports.received_until_ms(&summary.name);
+            let had_replicas = received_until_ms.is_some() && layout.roster().replicas_at(&summary.name) > 0;
             SiteStatus {
                 is_local,
                 up: layout
@@ -163,7 +173,7 @@ impl GlobalStep<'_> {
                     .members_at(&summary.name)
                     .filter(|member| cluster.link(member.id).is_alive())
                     .count(),
-                is_source: has_replicas && !is_local && summary.replicas > 0,
+                is_source: has_replicas && !is_local && (summary.replicas > 0 || had_replicas),
                 received_until_ms,
                 lag_ms: received_until_ms
                     .map(|until_ms| cluster.clock.now_ms(self.shard.cx.now).saturating_sub(until_ms)),

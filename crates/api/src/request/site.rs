@@ -52,7 +52,7 @@ pub struct SiteStatus {
     pub is_local: bool,
     /// The number of members that are alive.
     pub up: usize,
-    /// Whether it is another site, and both have replicas.
+    /// Whether it is another site, and both have replicas, or it has lost its own.
     pub is_source: bool,
     /// The Unix time in milliseconds until which the local site has this one's writes, if that is known.
     pub received_until_ms: Option<u64>,

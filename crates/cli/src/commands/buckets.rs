@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use anyhow::Context;
 use gramme_admin::sanitize::{printable_name, sanitize};
 use gramme_api::{REDIS_DATABASES, STRICT_KEYS};
 use gramme_config::exit::{USAGE, exit_error};
@@ -38,7 +39,8 @@ pub(crate) fn run(args: &BucketsArgs) -> anyhow::Result<()> {
             continue;
         }
         let Listing { buckets } = client
-            .get_json(&format!("/types/{stored_type}/buckets?buckets=true&timeout={}", args.timeout))?;
+            .get_json(&format!("/types/{stored_type}/buckets?buckets=true&timeout={}", args.timeout))
+            .with_context(|| format!("cannot list the buckets of the type {stored_type}"))?;
         for bucket in buckets.iter().filter(|bucket| is_selected(bucket)) {
             write_stdout(format!("{}\t{stored_type}\n", printable_name(bucket)).as_bytes())?;
         }

@@ -96,7 +96,7 @@ fn sites(status: &StatusResponse) -> Markup {
         Text("site"),
         Text("up"),
         Number("replicas"),
-        Text("serves alone"),
+        Text("serves alone (default quorums)"),
         Text("we have its writes until"),
     ];
     let rows = html! { @for site in &status.sites { tr {

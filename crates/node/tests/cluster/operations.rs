@@ -105,7 +105,7 @@ pub(super) fn run_page_text(text: &str, mut exported: Vec<(String, String)>) -> 
     let bootstrap_step = steps(text).into_iter().find(|step| step.command.starts_with(BOOTSTRAP_COMMAND));
     let words: Vec<_> =
         bootstrap_step.context("the page does not start a cluster")?.command.split(' ').collect();
-    let topology = words.windows(2).filter(|option| ["--nodes", "--zones"].contains(&option[0]));
+    let topology = words.windows(2).filter(|option| ["--nodes", "--sites", "--zones"].contains(&option[0]));
     let dev = TestCluster::builder(0).start_dev(&topology.flatten().copied().collect::<Vec<_>>())?;
     exported.extend(environment(2).map(|(name, ports)| (name.to_owned(), ports)));
     let mut ports = BTreeMap::new();

@@ -2,7 +2,9 @@
 
 use anyhow::ensure;
 use gramme_admin::health_check::CheckCode;
+use gramme_admin::ring_change::Change;
 use gramme_config::joining::token::JoinToken;
+use gramme_testkit::http::HttpClient;
 use gramme_testkit::proxy::PathFaults;
 use gramme_testkit::redis::RawClient;
 use gramme_testkit::supervisor::log_directory;
@@ -18,15 +20,17 @@ const TWO_SITES: &str = r#"
     members = { n1 = { site = "north" }, n2 = { site = "north" }, n3 = { site = "south" }, n4 = { site = "south" } }
 "#;
 
+/// Returns `true` if the site of `node` is ready, and has the writes of the others up to `max_lag` ago.
+fn is_current(node: &HttpClient, max_lag: &str) -> bool {
+    node.get(&format!("/readyz?max_lag={max_lag}")).is_ok_and(|reply| reply.assert_status(200).is_ok())
+}
+
 #[test]
 fn isolated_site_serves_without_one_of_its_nodes() -> anyhow::Result<()> {
     supervise!();
     let mut cluster = TestCluster::builder(4).proxy().layout(TWO_SITES.to_owned()).start()?;
     let south = cluster.http(2);
-    let is_current = |max_lag| {
-        south.get(&format!("/readyz?max_lag={max_lag}")).is_ok_and(|reply| reply.assert_status(200).is_ok())
-    };
-    wait_for("the south knows that it is current", || is_current("10s"))?;
+    wait_for("the south knows that it is current", || is_current(&south, "10s"))?;
     cluster.separate(&[2, 3], BLOCKED);
     south.wait_until_peers_down(2)?;
     RawClient::connect(cluster.redis(3))?.expect("SET before 1", "+OK|")?;
@@ -36,13 +40,36 @@ fn isolated_site_serves_without_one_of_its_nodes() -> anyhow::Result<()> {
     let mut client = RawClient::connect(cluster.redis(2))?;
     client.expect("INCR before\nMSET a 1 b 2\nDBSIZE", ":2|+OK|:3|")?;
     south.get("/readyz")?.assert_status(200)?;
-    wait_for("the south knows that it is behind", || !is_current("3s"))?;
+    wait_for("the south knows that it is behind", || !is_current(&south, "3s"))?;
     ensure!(south.metric("gramme_site_lag_seconds{site=\"north\"}")? >= 2.0);
 
     cluster.restart(3)?;
     cluster.separate(&[2, 3], PathFaults::default());
     cluster.admin(2, &["status", "--wait"])?;
     RawClient::connect(cluster.redis(0))?.expect("GET before", "$1|2|")
+}
+
+#[test]
+fn removal_of_lost_site_ends_wait_for_its_writes() -> anyhow::Result<()> {
+    supervise!();
+    let layout = r#"
+        sites = { north = { replicas = 2 }, south = { replicas = 1 } }
+        members = { n1 = { site = "north" }, n2 = { site = "north" }, n3 = { site = "south" } }
+    "#;
+    let mut cluster = TestCluster::builder(3).layout(layout.to_owned()).start()?;
+    let north = cluster.http(0);
+    wait_for("the north knows that it is current", || is_current(&north, "10s"))?;
+    cluster.kill(2)?;
+    wait_for("the north knows that it is behind", || !is_current(&north, "3s"))?;
+    north.wait_until_peers_down(1)?;
+    north.change_layout(&[Change::ForceRemove { node: cluster.node_id(2)? }])?;
+    wait_for("the north is ready again", || is_current(&north, "3s"))?;
+    let south = north.status()?.sites.pop().and_then(|site| site.received);
+    ensure!(
+        south.is_some_and(|received| received.until_ms.is_some()),
+        "the status has lost the time of the south"
+    );
+    Ok(())
 }
 
 #[test]

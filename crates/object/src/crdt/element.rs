@@ -295,8 +295,9 @@ pub(crate) fn sum_of_counts(elements: &[Element], unit: Unit) -> i128 {
 
 /// Returns the assigned number plus all counts in [`Unit::Fraction`], or `None` if the assigned value is not a number.
 pub(crate) fn fixed_sum(elements: &[Element]) -> Option<i128> {
-    let whole = sum_of_counts(elements, Unit::One).saturating_mul(SCALE);
-    let counted = whole.saturating_add(sum_of_counts(elements, Unit::Fraction));
+    // As without fractions, whole counts are ignored if the increments would have failed after the assignment.
+    let whole = assigned_amount(elements, Unit::One).map_or(0, |_| sum_of_counts(elements, Unit::One));
+    let counted = whole.saturating_mul(SCALE).saturating_add(sum_of_counts(elements, Unit::Fraction));
     Some(assigned_amount(elements, Unit::Fraction)?.saturating_add(counted))
 }
 

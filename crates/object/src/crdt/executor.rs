@@ -31,6 +31,8 @@ use crate::{
 /// How long a CRDT counter that was read and deleted in one command keeps its per-node counts, in
 /// milliseconds. An isolated node may still increment its own.
 const DRAINED_COUNTER_TTL_MS: u64 = 7 * 86_400_000;
+/// The largest value that float increments count from or to. It leaves room for 80 concurrent increments of any size.
+const MAX_COUNTED_FLOAT: i128 = 10i128.pow(19) * float::SCALE;
 /// The number of members that a command changes in the time of one search for a random member.
 const CHANGES_PER_SEARCH: usize = 8;
 
@@ -422,9 +424,10 @@ impl CommandExecutor {
     /// are too large for counts, and the caller must assign the value.
     fn count_up_to(&mut self, field: Option<&Bytes>, sum: &str) -> Option<()> {
         let name = field.map(|field| &field[..]);
-        let target = float::parse_fixed(sum)?;
-        let delta = target.checked_sub(element::fixed_sum(&self.state.elements(name))?)?;
-        self.count(field, Unit::Fraction, delta);
+        let is_countable = |units: &i128| (-MAX_COUNTED_FLOAT..=MAX_COUNTED_FLOAT).contains(units);
+        let current = element::fixed_sum(&self.state.elements(name)).filter(is_countable)?;
+        let target = float::parse_fixed(sum).filter(is_countable)?;
+        self.count(field, Unit::Fraction, target - current);
         (element::fixed_sum(&self.state.elements(name)) == Some(target)).then_some(())
     }
 
@@ -556,7 +559,11 @@ impl CommandExecutor {
         let elements = self.state.elements(field.map(|field| &field[..]));
         let number = element::number(&elements).ok_or(CommandError::NotAnInteger)?;
         let sum = number.checked_add(by).ok_or(CommandError::Overflow)?;
-        self.count(field, Unit::One, by.into());
+        match element::assigned_amount(&elements, Unit::One) {
+            Some(_) => self.count(field, Unit::One, by.into()),
+            // Float increments have made an integer of the assigned value, which hides whole counts.
+            None => self.count(field, Unit::Fraction, i128::from(by) * float::SCALE),
+        }
         Ok(sum)
     }
 
