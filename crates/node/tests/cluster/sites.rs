@@ -61,8 +61,8 @@ fn removal_of_lost_site_ends_wait_for_its_writes() -> anyhow::Result<()> {
     wait_for("the north knows that it is current", || is_current(&north, "10s"))?;
     cluster.kill(2)?;
     wait_for("the north knows that it is behind", || !is_current(&north, "3s"))?;
-    north.wait_until_peers_down(1)?;
-    north.change_layout(&[Change::ForceRemove { node: cluster.node_id(2)? }])?;
+    let removal = [Change::ForceRemove { node: cluster.node_id(2)? }];
+    wait_for("the node has been down long enough to be removed", || north.change_layout(&removal).is_ok())?;
     wait_for("the north is ready again", || is_current(&north, "3s"))?;
     let south = north.status()?.sites.pop().and_then(|site| site.received);
     ensure!(
