@@ -197,6 +197,14 @@ bugs! {
     CrdtReviveExpired,
     /// data types: keep a count that precedes the assignment of its field
     CrdtKeepOverwrittenCount,
+    /// data types: remove another node's count, instead of taking the observed amount
+    CrdtRemoveWholeCount,
+    /// data types: let a delete remove the counts that started before it
+    CrdtDeleteClearsCounts,
+    /// data types: keep the taken amount of the copy with the latest total
+    CrdtTakenFromLatestCopy,
+    /// data types: let an expiry stand although another node has extended the key
+    CrdtFinalExpiry,
     /// data types: keep the subtraction of a count that was deleted
     CrdtUnanchoredDrain,
     /// data types: drop idle writers without a floor, while an owner may still have their elements
@@ -321,6 +329,8 @@ bugs! {
     CrdtPurgeVersion,
     /// data types: recreate a garbage-collected key without a clear timestamp
     CrdtNoClearAfterGc,
+    /// patches: supersede an expired base, on which another node's extension rests
+    PatchDropExpiredBase,
     /// patches: merge a patch like a whole version
     PatchAsWhole,
     /// patches: omit the entries of the previous patch

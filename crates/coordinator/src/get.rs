@@ -1061,7 +1061,7 @@ impl Coordinator {
         }
         for repair in get.fsm.read_repairs() {
             // Anti-entropy knows which values such a replica has space for.
-            if repair.object.has_value() && cluster.link(repair.node).is_low_on_space() {
+            if repair.object.has_data() && cluster.link(repair.node).is_low_on_space() {
                 continue;
             }
             let has_received = |dot| get.fsm.has_received(repair.node, dot);
@@ -1071,7 +1071,7 @@ impl Coordinator {
             let recent_ms = cluster.clock.now_ms(cx.now).saturating_sub(WRITE_IN_FLIGHT_MS);
             let oldest_ms =
                 missing().filter_map(|dot| Some(repair.object.sibling(dot)?.timestamp.millis())).min();
-            if repair.object.has_patch() && oldest_ms.is_some_and(|oldest_ms| oldest_ms > recent_ms)
+            if repair.object.has_kept_layers() && oldest_ms.is_some_and(|oldest_ms| oldest_ms > recent_ms)
                 || cx.transit.has_any(repair.node, hash, missing(), Copies::All, cx.now.monotonic)
             {
                 continue;

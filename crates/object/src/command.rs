@@ -35,8 +35,8 @@ pub enum Command {
         /// this way keeps concurrent increments.
         return_previous: bool,
     },
-    /// A CRDT command that deletes the key, including all older writes to it. Replies with 1 if the key
-    /// existed.
+    /// Deletes the key, including all older writes to it except for increments that it has not observed. Replies with 1 if
+    /// the key existed.
     Delete,
     /// Deletes a string and replies with its value. A counter keeps concurrent increments.
     GetDel,
@@ -80,8 +80,8 @@ pub enum Command {
     Append(Bytes),
     /// Overwrites part of a string, which is padded with zero bytes up to `offset`. Replies with the new length.
     SetRange { offset: u64, bytes: Bytes },
-    /// Adds a decimal number to a string or a hash field. Replies with the new value as a string. Of concurrent
-    /// increments, only the latest is kept.
+    /// Adds a decimal number to a string or a hash field. Replies with the new value as a string. Concurrent
+    /// increments add up.
     IncrementFloat { field: Option<Bytes>, by: Bytes },
     /// Removes up to `count` members of a set, chosen by the random number `seed`. Replies with the members.
     PopMembers { count: u64, seed: u64 },
@@ -110,13 +110,18 @@ pub enum Command {
     AddToHyperLogLog(Arc<[Bytes]>),
     /// Adds all elements of an encoded HyperLogLog, as [`Command::AddToHyperLogLog`] would.
     MergeHyperLogLog(Bytes),
+    /// Sets the bits that are set in another string, as concurrent commands that set single bits would. Replies with 1.
+    MergeBitmap(Bytes),
     /// Runs a script of the Redis interface. Replies with the script's encoded replies.
     #[doc(hidden)]
     Script(Script),
     /// Replaces all versions with a whole one, which has no removed, overwritten or expired data. Changes no value,
     /// and replies with 0.
     #[doc(hidden)]
-    Fold,
+    Fold {
+        /// The Unix time in milliseconds up to which every node knows the removals. Later ones keep their hidden counts.
+        removed_by_ms: u64,
+    },
     /// The command of the test-only next version. Changes nothing, and replies with the number of that version.
     #[doc(hidden)]
     TestNext,
@@ -194,7 +199,8 @@ gramme_base::enums! {
         BitFields(operations) = 23,
         AddToHyperLogLog(elements) = 24,
         MergeHyperLogLog(other) = 25,
-        Fold = 26 => SECOND,
+        Fold { removed_by_ms } = 26 => SECOND,
+        MergeBitmap(other) = 27 => SECOND,
         TestNext = 255 => TEST_NEXT,
     }
     Reply {
@@ -275,7 +281,7 @@ impl Command {
             | Self::GetEx(_)
             | Self::PopMembers { .. }
             | Self::PopScores { .. }
-            | Self::Fold
+            | Self::Fold { .. }
             | Self::TestNext => 0,
             Self::SetIfEqual { expected, content, .. } => expected.len() + content.body().len(),
             Self::DeleteIfEqual(bytes) | Self::Append(bytes) | Self::SetRange { bytes, .. } => bytes.len(),
@@ -299,7 +305,7 @@ impl Command {
             Self::IncrementScore { member, .. } => member.len() + SCORE_BYTES,
             Self::RemoveScoreRange(range) => range.size(),
             Self::BitFields(operations) => operations.len() * size_of::<BitOperation>(),
-            Self::MergeHyperLogLog(other) => other.len(),
+            Self::MergeHyperLogLog(other) | Self::MergeBitmap(other) => other.len(),
             Self::Script(script) => script.size(),
         }
     }
@@ -334,7 +340,7 @@ impl Command {
         const SORTED_SET: Attributes = Attributes { kind: Some(Kind::SortedSet), ..ANY };
 
         match self {
-            Self::Delete | Self::Expire { .. } | Self::Script(_) | Self::Fold | Self::TestNext => ANY,
+            Self::Delete | Self::Expire { .. } | Self::Script(_) | Self::Fold { .. } | Self::TestNext => ANY,
             Self::Set { return_previous: false, expiry, if_exists, content: _ } => {
                 Attributes { overwrites: expiry.is_some() && if_exists.is_none(), ..ANY }
             }
@@ -351,7 +357,8 @@ impl Command {
             | Self::SetRange { .. }
             | Self::BitFields(_)
             | Self::AddToHyperLogLog(_)
-            | Self::MergeHyperLogLog(_) => STRING,
+            | Self::MergeHyperLogLog(_)
+            | Self::MergeBitmap(_) => STRING,
             Self::Increment { field: Some(_), .. } | Self::SetFields(_) => {
                 Attributes { is_additive: true, can_grow: true, ..HASH }
             }
@@ -415,7 +422,7 @@ impl Value {
         for command in Command::replace(self, expires.map_or(Expiry::Never, Expiry::At)) {
             executor.run(&command).ok()?;
         }
-        executor.into_version(None).content
+        executor.into_version(None, usize::MAX).content
     }
 }
 

@@ -67,6 +67,11 @@ impl Float {
     }
 }
 
+/// Returns `true` if `text` has the syntax of a number. The time is limited for text of any length.
+pub(crate) fn is_number(text: &[u8]) -> bool {
+    text.len() < MAX_TEXT_BYTES && std::str::from_utf8(text).is_ok_and(|text| text.parse::<f64>().is_ok())
+}
+
 /// Adds 0 to a number, and converts the sum to units of its last place. Returns `None` if the text is no number, or
 /// exceeds about 10^21.
 pub(crate) fn to_fixed(text: &[u8]) -> Option<i128> {

@@ -46,11 +46,12 @@ impl Flow {
             | Command::SetScores { .. }
             | Command::BitFields(_)
             | Command::AddToHyperLogLog(_)
-            | Command::MergeHyperLogLog(_) => Self::In,
+            | Command::MergeHyperLogLog(_)
+            | Command::MergeBitmap(_) => Self::In,
             Command::Expire { .. }
             | Command::GetEx(_)
             | Command::Script(_)
-            | Command::Fold
+            | Command::Fold { .. }
             | Command::TestNext => Self::Neither,
         }
     }

@@ -85,6 +85,12 @@ impl Object {
         self.versions.values().any(|sibling| !sibling.is_tombstone())
     }
 
+    /// Returns `true` if at least one sibling is neither a tombstone nor the state of an empty CRDT key.
+    #[must_use]
+    pub fn has_data(&self) -> bool {
+        self.versions.values().any(|sibling| !sibling.is_tombstone() && !sibling.has_expired(0))
+    }
+
     /// Merges another replica's state of the same key into this object.
     ///
     /// Merging is commutative and idempotent. It is associative except for touches: a delete cancels a

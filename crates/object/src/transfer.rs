@@ -56,7 +56,7 @@ impl OutgoingObject {
         small_bytes: usize,
         is_held: impl Fn(Dot) -> bool,
     ) -> Option<Self> {
-        if !object.has_patch() {
+        if !object.has_kept_layers() {
             return None;
         }
         let is_large = |sibling: &Sibling| {

@@ -147,9 +147,10 @@ fn command(step: &str) -> Command {
             return_previous: true,
         },
         ["del"] => Command::Delete,
-        ["fold"] => Command::Fold,
+        ["fold"] => Command::Fold { removed_by_ms: u64::MAX },
         ["getdel"] => Command::GetDel,
         ["incr", field] => Command::Increment { field: (field != "0").then(|| named("f", field)), by: 1 },
+        ["incrby", by] => Command::Increment { field: None, by: by.parse().expect("parse number") },
         ["float", field, by] => {
             Command::IncrementFloat { field: (field != "0").then(|| named("f", field)), by: named("", by) }
         }
@@ -193,6 +194,11 @@ fn play(steps: &str) -> Replicas {
     play_on(Replicas { now: 100, ..Replicas::default() }, steps)
 }
 
+/// Runs steps in cluster version 1.
+fn play_in_first_version(steps: &str) -> Replicas {
+    play_on(Replicas { now: 100, cluster_version: Some(ClusterVersion::FIRST), ..Replicas::default() }, steps)
+}
+
 /// Runs comma-separated steps, each of which starts with the number of a replica.
 fn play_on(mut replicas: Replicas, steps: &str) -> Replicas {
     for (at, step) in steps.split(',').filter_map(|step| step.split_once(' ')) {
@@ -217,7 +223,7 @@ fn play_on(mut replicas: Replicas, steps: &str) -> Replicas {
     replicas
 }
 
-/// Replays histories with the visible value 0, 3 and 9 ms after each.
+/// Replays histories in cluster version 1, with the visible value 0, 3 and 9 ms after each.
 ///
 /// Most results come from an independent reference model. Those that depend on merge rules that the model
 /// lacks were recorded from this implementation, and detect only regressions.
@@ -225,7 +231,7 @@ fn play_on(mut replicas: Replicas, steps: &str) -> Replicas {
 fn histories_match_model_with_and_without_gc() {
     for line in include_str!("golden/histories.txt").lines() {
         let (steps, expected) = line.split_once(" => ").expect("line has an expected result");
-        let replicas = play(steps);
+        let replicas = play_in_first_version(steps);
         for object in [replicas.merged(), replicas.merged().gc_crdt(replicas.now)] {
             assert_eq!(
                 [0, 3, 9].map(|later| render_visible(&object, replicas.now + later)).join(";"),
@@ -238,9 +244,12 @@ fn histories_match_model_with_and_without_gc() {
 
 #[test]
 fn plain_strings_and_tombstones_are_not_stored_as_crdt_state() {
-    for (steps, is_crdt) in
-        [("0 sadd 1,0 set 5 9", false), ("0 incr 0,0 del", false), ("0 set 5,0 expire 9", true)]
-    {
+    for (steps, is_crdt) in [
+        ("0 sadd 1,0 set 5 9", false),
+        ("0 set a,0 del", false),
+        ("0 sadd 1,0 del", false),
+        ("0 set 5,0 expire 9", true),
+    ] {
         let object = play(steps).merged();
         assert_eq!(object.siblings()[0].1.content.as_ref().is_some_and(Content::is_crdt), is_crdt, "{steps}");
     }
@@ -248,7 +257,7 @@ fn plain_strings_and_tombstones_are_not_stored_as_crdt_state() {
 
 #[test]
 fn crdt_encoding_matches_golden_file() {
-    let object = play("0 set 5 9,0 incr 0,0 getdel,1 hset 1 a,1 incr 2,2 sadd 1").merged();
+    let object = play_in_first_version("0 set 5 9,0 incr 0,0 getdel,1 hset 1 a,1 incr 2,2 sadd 1").merged();
     let hex: String = object.encode().iter().map(|byte| format!("{byte:02x}")).collect();
     assert_eq!(hex, include_str!("golden/tables-1.hex").trim());
 }
@@ -385,7 +394,12 @@ fn patches_and_excerpts_give_the_same_results_as_whole_versions() {
         let mut whole = Replicas { has_patches: false, ..patched.clone() };
         let mut history = String::new();
         for _ in 0..60 {
-            let step = random_step(&mut rng, prefix, !patched.keeps_several_bases);
+            let mut step = random_step(&mut rng, prefix, !patched.keeps_several_bases);
+            // A revoked expiry restores more of a collection with layers, so replicas agree on the expiry before time passes.
+            let expiries = whole.objects.each_ref().map(|object| render_visible(object, whole.now).split_once('~').map(|(_, time)| time.to_owned()));
+            if step.contains("wait") && expiries.iter().any(|expiry| *expiry != expiries[0]) {
+                step = format!("0 merge 1,0 merge 2,1 merge 0,2 merge 0,{step}");
+            }
             history += &format!("{step},");
             patched = play_on(patched, &step);
             whole = play_on(whole, &step);
@@ -688,11 +702,13 @@ fn counts_and_writers_do_not_accumulate_across_restarts() {
 
 #[test]
 fn takeover_of_counts_merges_with_concurrent_writes() {
+    let one_count = play("0 incr 1,0 hset 2 x,1 merge 0,2 merge 0,0 restart now,0 complete incr 1,1 hdel 1");
+    assert_eq!(render_visible(&one_count.merged(), 100), "f1=1 f2=x");
     // Replica 0 has two counts, from before and after a restart.
     let start = play("0 incr 1,0 restart now,0 incr 1,0 hset 2 x,1 merge 0,2 merge 0,0 restart now");
     let taken_over = play_on(start.clone(), "0 complete incr 1");
     for (concurrent, expected) in
-        [("1 incr 1", "f1=4 f2=x"), ("1 hdel 1", "f2=x"), ("1 hset 1 0", "f1=0 f2=x")]
+        [("1 incr 1", "f1=4 f2=x"), ("1 hdel 1", "f1=1 f2=x"), ("1 hset 1 0", "f1=0 f2=x")]
     {
         assert_eq!(render_visible(&play_on(taken_over.clone(), concurrent).merged(), 100), expected);
     }
@@ -773,7 +789,7 @@ fn concurrent_scores_merge_by_the_documented_rules() {
         ("0 zaddgt 1 90,1 zadd 1 50", "z1=50 z2=20"),
         ("0 zincr 1 90,1 zadd 1 50", "z1=50 z2=20"),
         ("0 zincr 1 90,1 zaddgt 1 50", "z1=140 z2=20"),
-        ("0 zincr 1 1,1 merge 0,0 zincr 1 90,1 zaddgt 1 50", "z1=50 z2=20"),
+        ("0 zincr 1 1,1 merge 0,0 zincr 1 90,1 zaddgt 1 50", "z1=140 z2=20"),
         ("0 zincrgt 1 1,1 merge 0,0 zincrgt 1 90,1 zaddgt 1 50", "z1=101 z2=20"),
         ("0 zincrlt 1 -1,1 merge 0,0 zincrlt 1 -8,1 zaddlt 1 5", "z1=1 z2=20"),
         ("0 zincrgt 1 5,1 zincrgt 1 2", "z1=15 z2=20"),
@@ -874,8 +890,7 @@ fn float_counts_do_not_accumulate_across_restarts() {
 
 #[test]
 fn float_count_is_stored_only_from_second_version() {
-    let first = Replicas { now: 100, cluster_version: Some(ClusterVersion::FIRST), ..Replicas::default() };
-    assert_eq!(play_on(first, "0 float 0 1.5").merged().encode(), play("0 set 1.5").merged().encode());
+    assert_eq!(play_in_first_version("0 float 0 1.5").merged().encode(), play("0 set 1.5").merged().encode());
     let object = play("0 incr 1,0 float 1 -1.5").merged();
     let hex: String = object.encode().iter().map(|byte| format!("{byte:02x}")).collect();
     assert_eq!(hex, include_str!("golden/fraction-2.hex").trim());
@@ -897,6 +912,191 @@ fn concurrent_float_commands_merge_to_one_of_their_orders() {
         "hdel 1",
         "sadd 1",
     ]);
+}
+
+/// Returns the sum of the counter, or of each field or score.
+fn amounts(object: &Object, now: u64) -> BTreeMap<String, i64> {
+    let visible = render_visible(object, now);
+    let pairs = visible.split(' ').filter_map(|pair| pair.split_once('='));
+    let numbers = pairs.map(|(name, number)| (name.to_owned(), number.parse().expect("an integer")));
+    numbers.filter(|(_, number)| *number != 0).collect()
+}
+
+/// Each increment has its own power of three, so a sum shows exactly which ones it includes.
+#[test]
+fn removals_take_exactly_the_increments_that_they_have_observed() {
+    let mut rng = StdRng::seed_from_u64(4);
+    for round in 0..gramme_base::test_size!(quick: 600, full: 6_000_usize) {
+        let prefix = ["value", "f", "z"][round % 3];
+        let mut replicas = Replicas {
+            has_patches: round % 2 == 0,
+            keeps_several_bases: round % 4 == 0,
+            absorb_percent: round % 5 * 25,
+            max_bytes: Some(1 << 20),
+            ..with_patches()
+        };
+        let mut increments: Vec<(String, i64)> = Vec::new();
+        let mut known = [0_u32; 3];
+        let mut removed = 0_u32;
+        let mut in_flight = Vec::new();
+        let mut history = String::new();
+        while increments.len() < 25 {
+            let at = rng.random_range(0..3_usize);
+            let entry = rng.random_range(1..4_u8);
+            let name = if prefix == "value" { prefix.to_owned() } else { format!("{prefix}{entry}") };
+            let of_name = |(_, (other, _)): &(usize, &(String, i64))| *other == name;
+            let same_name: u32 =
+                increments.iter().enumerate().filter(of_name).map(|(number, _)| 1 << number).sum();
+            let step = match (rng.random_range(0..20_u8), prefix) {
+                (..7, _) => {
+                    in_flight.push((replicas.objects[at].clone(), known[at]));
+                    let (object, theirs) = &in_flight
+                        [rng.random_range(0..in_flight.len()).max(in_flight.len().saturating_sub(3))];
+                    let to = rng.random_range(0..3_usize);
+                    replicas.objects[to].merge(object);
+                    known[to] |= theirs;
+                    continue;
+                }
+                (7..14, _) => {
+                    let by = 3_i64.pow(increments.len() as u32) * [1, -1][rng.random_range(0..2_usize)];
+                    known[at] |= 1 << increments.len();
+                    increments.push((name, by));
+                    // After a read from every replica, a restarted node takes over its earlier counts.
+                    let read = if rng.random_bool(0.2) { "complete " } else { "" };
+                    if !read.is_empty() {
+                        known[at] = (1 << increments.len()) - 1;
+                    }
+                    match prefix {
+                        "z" => format!("{read}zincr {entry} {by}"),
+                        "f" => format!("{read}float {entry} {by}"),
+                        _ => format!("{read}incrby {by}"),
+                    }
+                }
+                (14, _) => "restart now".to_owned(),
+                (15, _) => {
+                    removed |= known[at];
+                    "del".to_owned()
+                }
+                (choice, _) => {
+                    removed |= known[at] & same_name;
+                    match prefix {
+                        "z" if choice == 16 => format!("zaddgt {entry} 0,{at} zaddlt {entry} 0"),
+                        "z" => format!("zrem {entry}"),
+                        "f" => format!("hdel {entry}"),
+                        _ => ["getdel", "getset0"][usize::from(choice % 2)].to_owned(),
+                    }
+                }
+            };
+            history += &format!("{at} {step},");
+            replicas = play_on(replicas, &format!("{at} {step}"));
+            let mut expected = BTreeMap::new();
+            for (_, (name, by)) in
+                increments.iter().enumerate().filter(|(number, _)| removed >> number & 1 == 0)
+            {
+                *expected.entry(name.clone()).or_default() += by;
+            }
+            let merged = replicas.merged();
+            assert!(merged.has_consistent_order(), "{round}: {history}");
+            assert_eq!(amounts(&merged, 100), expected, "{round}: {history}");
+            assert_eq!(amounts(&merged.gc_crdt(100), 100), expected, "GC, {round}: {history}");
+        }
+    }
+}
+
+#[test]
+fn delete_keeps_only_unobserved_increments_and_their_expiry() {
+    for (steps, expected) in [
+        ("0 hset 1 a,0 incr 2,1 merge 0,0 hset 3 b,0 incr 2,1 del", "f2=1"),
+        ("0 incr 0,0 expire 50,1 del", "value=1 ~=150"),
+        ("0 incr 0,0 expire 50,1 merge 0,1 del,0 incr 0", "value=1 ~=150"),
+        // Assignments still overwrite.
+        ("0 incr 0,1 set 5,1 del", ""),
+        ("0 incr 1,1 del,1 hset 1 7", "f1=7"),
+        ("0 incr 0,1 del,1 hset 1 a", "f1=a"),
+        // The surviving count precedes the delete, and a write that replaces it must not inherit that.
+        ("0 incr 0,1 del,1 merge 0,1 getset0", "value=0"),
+        ("0 incr 0,1 del,1 merge 0,1 setbit 6 1", "value=3"),
+        // The increment returns the total to the amount that was taken.
+        ("0 incr 0,1 merge 0,1 del,0 incr 0,0 merge 1,0 incrby -1", "value=0"),
+        // Another type replaces the hidden counts.
+        ("0 incr 1,1 merge 0,1 del,1 incr 0", "value=1"),
+        ("0 incr 1,1 merge 0,1 del,1 sadd 1", "m1=0"),
+    ] {
+        for start in [play(""), with_patches()] {
+            assert_eq!(render_visible(&play_on(start, steps).merged(), 100), expected, "{steps}");
+        }
+    }
+}
+
+#[test]
+fn hidden_counts_are_no_members_and_do_not_accumulate() {
+    const WEEK_MS: u64 = 7 * 86_400_000;
+    let members: String = (1..=40).map(|member| format!("0 zincr {member} {member},")).collect();
+    let large = Replicas { max_bytes: Some(1 << 20), absorb_percent: usize::MAX, ..with_patches() };
+    let popped = play_on(large, &format!("{members}1 merge 0,{}", "1 zpopmin,".repeat(38)));
+    let visible =
+        popped.merged().visible(ConflictResolution::CrdtMerge, TimeBounds::exact(100)).expect("no skew");
+    let Some(ValueView::SortedSet(set)) =
+        visible.siblings().next().and_then(|sibling| sibling.content.map(Content::view))
+    else {
+        panic!("the key is a sorted set")
+    };
+    assert_eq!((set.len(), set.rank(b"z40"), set.score(b"z1")), (2, Some((1, score("40"))), None));
+    assert_eq!(set.sample(5, 1).count(), 2);
+
+    let has_name = |replicas: Replicas| replicas.merged().encode().windows(3).any(|bytes| bytes == b"z17");
+    assert!(has_name(play_on(popped.clone(), "1 zincr 40 1")));
+    assert!(!has_name(play_on(popped.clone(), "0 merge 1,0 zincr 40 1")), "their own node drops them");
+    assert!(!has_name(play_on(popped.clone(), &format!("1 wait {},1 zincr 40 1", WEEK_MS + 1))));
+    assert!(!has_name(play_on(popped.clone(), "1 fold")));
+    assert!(
+        !has_name(play_on(Replicas { max_bytes: Some(500), ..popped.clone() }, "1 zincr 40 1")),
+        "they yield to data"
+    );
+    assert!(play_on(popped, "1 del").merged().gc_crdt(100).is_empty());
+}
+
+#[test]
+fn key_that_another_node_has_kept_alive_keeps_its_contents() {
+    let start = "0 hset 1 a,0 incr 2,0 expire 5,1 merge 0,";
+    for (steps, expected) in [
+        ("1 hset 3 b,1 expire 500,0 wait 6,0 hset 4 c", "f1=a f2=1 f3=b f4=c ~=600"),
+        ("1 persist,0 wait 6,0 incr 2", "f1=a f2=2"),
+        ("1 expire 500,0 wait 6,0 hset 4 c,0 expire 5,0 wait 6,0 hset 4 d", "f1=a f2=1 f4=d ~=600"),
+        (
+            "1 expire 500,0 wait 6,0 hset 4 c,1 merge 0,1 hset 3 b,0 hset 5 d",
+            "f1=a f2=1 f3=b f4=c f5=d ~=600",
+        ),
+        ("1 del,1 hset 3 b,0 wait 6,0 hset 4 c", "f3=b f4=c"),
+        // The key has not been alive throughout, or was deleted.
+        ("1 hset 3 b,0 wait 6,0 hset 4 c", "f4=c"),
+        ("0 expire 500,1 merge 0,0 expire 1,1 hset 3 b,0 wait 6,0 hset 4 c", "f4=c"),
+        ("0 hdel 2,1 merge 0,1 expire 500,0 del,0 hset 4 b,0 expire 1,0 wait 6,0 hset 4 c", "f4=c ~=600"),
+    ] {
+        for replicas in [play(""), with_patches()] {
+            let replicas = play_on(replicas, &format!("{start}{steps}"));
+            let visible = render_visible(&replicas.merged(), replicas.now);
+            assert_eq!(visible, expected, "{steps}");
+        }
+    }
+    let overwritten = play("0 incr 0,0 expire 5,1 merge 0,1 set 7,0 wait 6,0 incr 0");
+    assert_eq!(render_visible(&overwritten.merged(), 106), "value=8");
+}
+
+#[test]
+fn encoding_of_removals_matches_golden_file() {
+    let steps =
+        "0 incr 1,0 expire 1,0 wait 2,0 incr 1,0 incr 2,1 merge 0,1 del,0 incr 1,1 merge 0,1 hset 3 a";
+    let replicas = play(steps);
+    let ordered = play_on(
+        Replicas { absorb_percent: usize::MAX, ..with_patches() },
+        "0 zincr 1 1,0 zincr 2 2,1 merge 0,1 zrem 1",
+    );
+    let hex = |object: &Object| object.encode().iter().map(|byte| format!("{byte:02x}")).collect::<String>();
+    assert_eq!(
+        hex(&replicas.objects[1]) + " " + &hex(&ordered.merged()),
+        include_str!("golden/removals-2.hex").trim()
+    );
 }
 
 #[test]
@@ -1044,8 +1244,6 @@ enum Exception {
     Expiry,
     /// The result may be that of only one of the commands.
     LastWriterWins,
-    /// Both commands subtract the same amount.
-    Negative,
 }
 
 /// Returns the exception that `docs/crdts.md` lists for two commands, in this order.
@@ -1055,7 +1253,6 @@ fn documented_exception(one: &str, other: &str) -> Option<Exception> {
     let one = name(one);
     let other = name(other);
     match (one.as_str(), other.as_str()) {
-        ("getset0" | "getdel", "getset0" | "getdel") => Some(Exception::Negative),
         ("setnx", "set" | "setkeepttl" | "getset0") | ("hsetnx", "hset") => Some(Exception::LastWriterWins),
         ("setnx", "incr") if is_counter => Some(Exception::LastWriterWins),
         ("hsetnx", "incr") if !is_counter => Some(Exception::LastWriterWins),
@@ -1155,7 +1352,6 @@ fn assert_pairs_merge_to_one_order<const N: usize>(commands: [&str; N]) {
                 Exception::LastWriterWins => {
                     [one, other].map(|only| result(format!("0 {only}"))).contains(&merged)
                 }
-                Exception::Negative => true,
             };
             let exception = documented_exception(one, other).or(documented_exception(other, one));
             if !orders.contains(&merged) && !exception.is_some_and(is_excepted) {
@@ -1219,7 +1415,7 @@ fn long_write_matches_separate_writes() {
 #[test]
 fn counter_in_use_outlives_retention_of_earlier_reset() {
     const WEEK_MS: u64 = 7 * 86_400_000;
-    let survivor = play("0 incr 0,1 merge 0,0 getdel,1 incr 0,0 merge 1");
+    let survivor = play_in_first_version("0 incr 0,1 merge 0,0 getdel,1 incr 0,0 merge 1");
     assert_eq!([100, 101 + WEEK_MS].map(|now| render_visible(&survivor.merged(), now)), ["value=1", ""]);
     for (write, expected) in [
         (command("incr 0"), "value=2"),

@@ -8,6 +8,7 @@ use gramme_resp::Reply;
 
 use crate::args::Args;
 use crate::derived::{Derived, Effect};
+use crate::destination::Destination;
 use crate::error::{Outcome, error, syntax};
 use crate::plan::{Plan, passthrough};
 use crate::query::Query;
@@ -210,6 +211,7 @@ pub(crate) fn bitop(args: &mut Args<'_>) -> Outcome<Derived> {
         "not" => return Err(error("BITOP NOT must be called with a single source key.")),
         _ => return Err(syntax()),
     };
+    let stored = Destination::among(&sources, &destination);
     Derived::new(args, Some(destination), sources, move |entries| {
         let strings = entries.iter().map(|entry| string_of(*entry).map(Option::unwrap_or_default));
         let strings = strings.collect::<Outcome<Vec<Bytes>>>()?;
@@ -221,7 +223,7 @@ pub(crate) fn bitop(args: &mut Args<'_>) -> Outcome<Derived> {
         if word.lower == "and" {
             result[strings.iter().map(Bytes::len).min().unwrap_or(0)..].fill(0);
         }
-        Ok(Effect::store(result.len(), Value::String(Content::from_body(&result))))
+        Ok(stored.store(entries, result.len(), Value::String(Content::from_body(&result))))
     })
 }
 

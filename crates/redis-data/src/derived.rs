@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 
-use gramme_object::{Command, Expiry, Key, Projection, Value};
+use gramme_object::{Command, Key, Projection};
 use gramme_resp::Reply;
 
 use crate::args::Args;
@@ -66,15 +66,6 @@ impl Effect {
     pub(crate) fn new(commands: Vec<Command>, reply: Reply) -> Self {
         Self { writes: vec![commands], reply }
     }
-
-    /// Replaces the destination with `value`, or deletes it if `length` is 0. Replies with `length`.
-    pub(crate) fn store(length: usize, value: Value) -> Self {
-        let commands = match length {
-            0 => vec![Command::Delete],
-            _ => Command::replace(value, Expiry::BucketDefault),
-        };
-        Self::new(commands, length.into())
-    }
 }
 
 impl From<Reply> for Effect {
@@ -126,7 +117,9 @@ impl Derived {
     }
 
     pub(crate) fn combining(self, combination: Combination) -> Self {
-        Self { combination: Some(combination), ..self }
+        // The changes to a destination follow from all of its members.
+        let is_update = self.sources.iter().any(|source| self.destinations.contains(&source.key));
+        Self { combination: (!is_update).then_some(combination), ..self }
     }
 
     /// Returns the operation, if the command combines sets or sorted sets. It then needs only the candidates of most sources.
@@ -186,7 +179,7 @@ impl Derived {
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
-    use gramme_object::{Content, ValueView};
+    use gramme_object::{Content, Expiry, ValueView};
 
     use super::*;
     use crate::Caller;

@@ -6,6 +6,7 @@ mod bitmaps;
 mod caller;
 mod collections;
 pub mod derived;
+mod destination;
 pub mod error;
 mod hyperloglog;
 mod keys;

@@ -12,6 +12,7 @@ use gramme_resp::Reply;
 use crate::args::Args;
 use crate::collections::{bulks, in_redis_order, render_set};
 use crate::derived::{Derived, Effect};
+use crate::destination::Destination;
 use crate::error::{Outcome, error, syntax};
 use crate::plan::Entry;
 use crate::query::projection_of_names;
@@ -76,18 +77,16 @@ fn derive(
     sources: Vec<Key>,
     operation: SetOperation,
 ) -> Outcome<Derived> {
-    let is_stored = destination.is_some();
+    let stored = destination.as_ref().map(|key| Destination::among(&sources, key));
     let derived = Derived::new(args, destination, sources, move |entries| {
         // These commands do not accept sorted sets.
         for entry in entries {
             render_set(*entry, |_| Reply::Null)?;
         }
         let members = combine(entries, operation, &[], f64::max)?.map(|(name, _)| name);
-        if !is_stored {
-            return Ok(operation.reply(members).into());
-        }
+        let Some(destination) = stored else { return Ok(operation.reply(members).into()) };
         let members: BTreeSet<_> = members.collect();
-        Ok(Effect::store(members.len(), Value::Set(members)))
+        Ok(destination.store(entries, members.len(), Value::Set(members)))
     });
     derived.map(|derived| derived.combining(Combination::Sets(operation)))
 }

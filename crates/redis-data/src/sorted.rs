@@ -12,6 +12,7 @@ use gramme_resp::Reply;
 use crate::args::Args;
 use crate::collections::{bulks, parse_sample, pop_count, scan_reply};
 use crate::derived::{Derived, Effect};
+use crate::destination::Destination;
 use crate::error::{Outcome, arity, error, not_a_float, not_an_integer, syntax, wrong_type};
 use crate::plan::{Entry, Plan, Render, passthrough};
 use crate::query::{Query, projection_of_selector};
@@ -198,10 +199,11 @@ pub(crate) fn zrangestore(args: &mut Args<'_>) -> Outcome<Derived> {
     let destination = args.key()?;
     let source = args.key()?;
     let selection = parse_selection(args, None)?;
-    let projection = projection_of_selector(selection.selector());
+    let stored = Destination::among(std::slice::from_ref(&source), &destination);
+    let projection = projection_of_selector(selection.selector()).filter(|_| !stored.is_source());
     let mut derived = Derived::new(args, Some(destination), vec![source], move |entries| {
         let members = with_set(entries[0], |set| selection.members(set))?;
-        Ok(Effect::store(members.len(), Value::SortedSet(members.into_iter().collect())))
+        Ok(stored.store(entries, members.len(), Value::SortedSet(members.into_iter().collect())))
     })?;
     derived.sources[0].projection = projection;
     Ok(derived)

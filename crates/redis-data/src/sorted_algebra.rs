@@ -13,6 +13,7 @@ use gramme_resp::Reply;
 use crate::args::Args;
 
 use crate::derived::{Derived, Effect, Sources};
+use crate::destination::Destination;
 use crate::error::{Outcome, error, syntax, wrong_type};
 use crate::plan::Entry;
 use crate::set_algebra::SetOperation::{self, Difference, Intersection, IntersectionSize, Union};
@@ -189,14 +190,14 @@ pub(crate) fn zcombine(args: &mut Args<'_>, mut operation: SetOperation) -> Outc
             _ => return Err(syntax()),
         }
     }
-    let is_stored = destination.is_some();
+    let stored = destination.as_ref().map(|key| Destination::among(&sources, key));
     let derived = Derived::new(args, destination, sources, move |entries| {
         let result = combine(entries, operation, &weights, aggregate)?;
         Ok(match operation {
             IntersectionSize(limit) => Reply::from(result.take(limit).count()).into(),
-            _ if is_stored => {
+            _ if let Some(destination) = stored => {
                 let members: BTreeMap<Bytes, Score> = result.collect();
-                Effect::store(members.len(), Value::SortedSet(members))
+                destination.store(entries, members.len(), Value::SortedSet(members))
             }
             _ => {
                 let mut ranked: Vec<(Bytes, Score)> = result.collect();

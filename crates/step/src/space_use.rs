@@ -31,7 +31,7 @@ impl SpaceUse {
     #[must_use]
     pub fn data_size(object: &Object) -> u64 {
         match object.collection_bytes() {
-            _ if !object.has_value() => 0,
+            _ if !object.has_data() => 0,
             0 => 1 + value_bytes(object) as u64,
             bytes => bytes as u64,
         }
@@ -55,7 +55,7 @@ impl SpaceUse {
         let before = value_bytes(old);
         if after < before / 2 {
             Self::Frees
-        } else if old.has_value() && after <= before + MAX_METADATA_GROWTH_BYTES {
+        } else if old.has_data() && after <= before + MAX_METADATA_GROWTH_BYTES {
             Self::Rewrites
         } else {
             Self::Adds
@@ -78,9 +78,9 @@ impl SpaceUse {
     pub fn of(old: &Object, new: &Object) -> Self {
         let before = value_bytes(old);
         let after = value_bytes(new);
-        if !new.has_value() || after < before / 2 {
+        if !new.has_data() || after < before / 2 {
             Self::Frees
-        } else if old.has_value() && (after <= before || adds_only_metadata(old, new)) {
+        } else if old.has_data() && (after <= before || adds_only_metadata(old, new)) {
             Self::Rewrites
         } else {
             Self::Adds

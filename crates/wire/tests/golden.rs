@@ -924,8 +924,9 @@ fn second_version_encodings_match_golden() {
 fn erasure_encodings_match_golden() {
     use gramme_wire::client::{Erase, EraseReply, ErasureAction, ErasureStage};
 
-    let mut lines = format!("command Fold {}\n", hex(&Command::Fold.to_bytes()));
-    assert_eq!(Command::Fold.required_version(), ClusterVersion::SECOND);
+    let fold = Command::Fold { removed_by_ms: 9 };
+    let mut lines = format!("command Fold {}\n", hex(&fold.to_bytes()));
+    assert_eq!(fold.required_version(), ClusterVersion::SECOND);
     let reply = EraseReply { stage: ErasureStage::Failed, percent: 7, problems: vec!["p".into()] };
     for message in
         [ClientMessage::Erase(Erase { action: ErasureAction::Show }), ClientMessage::EraseReply(reply)]
@@ -946,6 +947,10 @@ fn site_encodings_match_golden() {
     let layout = plan(&PlanRequest::new(&members, 0, 1).with_sites(&sites)).expect("a plan").layout;
     let mut lines = format!("layout {}\n", hex(&layout.to_bytes()));
     assert_eq!(Layout::decode_exact(layout.to_bytes()), Ok(layout));
+
+    let merge = Command::MergeBitmap("b".into());
+    lines += &format!("command MergeBitmap {}\n", hex(&merge.to_bytes()));
+    assert_eq!(merge.required_version(), ClusterVersion::SECOND);
 
     let report = PeerMessage::SiteReport(gramme_wire::peer::SiteReport {
         delivered_until_ms: Some(7),

@@ -49,7 +49,7 @@ impl CurrentValue {
 
     /// Returns `true` if the key's writes are small on average, although one of them may be large.
     pub(super) fn has_small_writes(&self) -> bool {
-        self.object.has_patch()
+        self.object.has_kept_layers()
     }
 }
 
@@ -190,7 +190,7 @@ pub(super) fn apply_mutation(
         new_version.stamp = backdate(local, partition, &object, complete_at_ms, new_version.stamp);
     }
     let is_for_zone = params.properties.coordinator.is_per_site();
-    let is_large = || object.collection_bytes() >= local.cx.limits.patch_base_bytes;
+    let is_large = || object.whole_version_bytes() >= local.cx.limits.patch_base_bytes;
     let deferred_for = (is_for_zone && is_large()).then_some(dot.actor);
     let freshness = match draft.freshness {
         Freshness::Quorum if is_for_zone => complete_reads.freshness(&hashed_key.key, &object, deferred_for),
@@ -430,7 +430,8 @@ fn command_context(
         cluster_version: cluster.map.layout().cluster_version(),
         freshness,
         is_replicated: params.w <= copies.max(1),
-        stable_before_ms: if object.versions().is_empty() { received_before_ms(local, partition) } else { 0 },
+        // Only a new key and one with several layers need this time.
+        stable_before_ms: if object.siblings().len() == 1 { 0 } else { received_before_ms(local, partition) },
         delivered_before_ms: 0,
         ttl: params.properties.policy().ttl,
         ttl_start_ms: cluster
@@ -438,7 +439,7 @@ fn command_context(
             .ttl_start_ms(cx.now, |node| cluster.peers.state(node) != MemberState::Down),
         max_collection_bytes: cx.limits.collection_bytes,
         max_string_bytes: cx.limits.string_bytes,
-        patches: (object.collection_bytes() >= cx.limits.patch_base_bytes)
+        patches: (object.whole_version_bytes() >= cx.limits.patch_base_bytes)
             .then(|| patch_policy(cx, cluster, local.store, hashed_key, object)),
     }
 }

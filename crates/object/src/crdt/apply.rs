@@ -134,7 +134,7 @@ pub struct CrdtWrite {
 pub struct CrdtVersion {
     actor: Actor,
     context: Context,
-    /// The versions in `context` that remain, because the new version is a patch.
+    /// The versions in `context` that remain beside the new one.
     kept: Box<[Dot]>,
     pub(crate) sibling: Sibling,
 }
@@ -167,9 +167,9 @@ impl CrdtWrite {
     /// Returns [`CommandError`] if the command does not apply to the current value, which is then unchanged.
     pub fn run(&mut self, command: &Command) -> Result<Reply, CommandError> {
         self.can_grow |= command.can_grow();
-        if matches!(command, Command::Fold) {
+        if let Command::Fold { removed_by_ms } = command {
             self.patches = None;
-            self.executor.fold();
+            self.executor.fold(*removed_by_ms);
             return Ok(Reply::Number(0));
         }
         let has_value = self.executor.state.kind().is_some();
@@ -314,7 +314,7 @@ impl CrdtWrite {
         }
         let WriteOrigin { actor, timestamp } = executor.origin;
         let NewState { content, expires_at_ms, kept } =
-            if is_strict_delete { NewState::default() } else { executor.into_version(patches) };
+            if is_strict_delete { NewState::default() } else { executor.into_version(patches, limit) };
         let bytes = content.as_ref().map_or(0, live_bytes);
         if bytes > limit && self.can_grow {
             return Err(MutationError::TooLarge { limit: limit as u64 });
@@ -402,8 +402,9 @@ impl Object {
             ttl,
             ttl_start: ttl_start_ms.max(now),
             may_take_over,
+            stable_before_ms,
             is_changed,
-            counts_fractions: cluster_version >= ClusterVersion::SECOND,
+            cluster_version,
             max_string_bytes,
             ..CommandExecutor::new(crdt, origin, now)
         };
@@ -490,9 +491,9 @@ impl Object {
             }
             CrdtOutcome::Changed(CrdtVersion { actor, context, kept, sibling }, replies) => {
                 debug_assert_eq!(actor, dot.actor);
-                let (state, delta) = match sibling.is_patch() {
-                    true => (self.apply_patch(&context, dot, sibling, &kept), None),
-                    false => self.apply_version(&context, dot, sibling),
+                let (state, delta) = match kept.is_empty() {
+                    true => self.apply_version(&context, dot, sibling),
+                    false => (self.apply_patch(&context, dot, sibling, &kept), None),
                 };
                 CommandOutcome::Changed(MutationResult { dot, context, state, delta }, replies)
             }

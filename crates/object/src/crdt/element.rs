@@ -11,6 +11,7 @@ use gramme_base::planted;
 use gramme_vclock::Actor;
 use smallvec::SmallVec;
 
+use crate::crdt::count::Count;
 use crate::float::{self, SCALE};
 use crate::score::ScoreSum;
 use crate::{Content, HyperLogLog, Score, Timestamp, parse_integer};
@@ -115,7 +116,7 @@ pub(crate) enum Union {
 
 impl Union {
     /// Returns the union of two strings, or `None` if one has the wrong format.
-    fn unite(self, one: &[u8], other: &[u8]) -> Option<Vec<u8>> {
+    pub(crate) fn unite(self, one: &[u8], other: &[u8]) -> Option<Vec<u8>> {
         match self {
             Self::Bitmap => {
                 let mut bytes = one.to_vec();
@@ -132,17 +133,6 @@ impl Union {
             }
         }
     }
-}
-
-/// The running total of one node's increments.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Count<T = i128> {
-    /// The only actor that may update the total.
-    pub(crate) writer: Actor,
-    /// The number of times that a newer actor of the same node has taken over the count.
-    pub(crate) generation: u64,
-    /// Wider than a counter, because one node may keep adding while another subtracts.
-    pub(crate) total: T,
 }
 
 impl Element {
@@ -167,16 +157,48 @@ impl Element {
         if let ElementValue::Count(unit, _) = self.value { Some(unit) } else { None }
     }
 
-    /// Returns the total, if the element is a count with this unit.
-    pub(crate) fn total(&self, wanted: Unit) -> Option<i128> {
-        match self.value {
-            ElementValue::Count(unit, count) if unit == wanted => Some(count.total),
-            _ => None,
-        }
+    const fn count(&self) -> Option<&Count> {
+        if let ElementValue::Count(_, count) = &self.value { Some(count) } else { None }
     }
 
     pub(crate) const fn score_count(&self) -> Option<&Count<ScoreSum>> {
         if let ElementValue::ScoreCount(count) = &self.value { Some(count) } else { None }
+    }
+
+    /// Returns `true` if the element is a count to which its writer may still add.
+    pub(crate) fn is_running_count(&self) -> bool {
+        self.count_owner().is_some() && self.anchor == self.origin
+    }
+
+    /// Returns the time of the removal that has [hidden](crate::crdt::count) the element, if it is a hidden count.
+    pub(crate) fn hidden_since(&self) -> Option<Timestamp> {
+        match &self.value {
+            ElementValue::Count(_, count) => count.hidden_since(),
+            ElementValue::ScoreCount(count) => count.hidden_since(),
+            _ => None,
+        }
+    }
+
+    pub(crate) fn is_hidden(&self) -> bool {
+        self.hidden_since().is_some()
+    }
+
+    /// Returns `true` if the element is part of the value that a read returns.
+    pub(crate) fn is_data(&self) -> bool {
+        !self.is_deadline() && !self.is_mark() && !self.is_hidden()
+    }
+
+    /// Merges the removal that a copy of this count has recorded. See [`Count::merge_taken`].
+    pub(crate) fn merge_taken<'a>(&mut self, copy: &Self, absorbed: impl Iterator<Item = &'a Self>) {
+        match (&mut self.value, &copy.value) {
+            (ElementValue::Count(_, ours), ElementValue::Count(_, theirs)) => {
+                ours.merge_taken(theirs, absorbed.filter_map(Self::count));
+            }
+            (ElementValue::ScoreCount(ours), ElementValue::ScoreCount(theirs)) => {
+                ours.merge_taken(theirs, absorbed.filter_map(Self::score_count));
+            }
+            _ => {}
+        }
     }
 
     /// Returns the writer and the generation of a count of either type.
@@ -213,6 +235,11 @@ impl Element {
     pub(crate) const fn is_counter_reset(&self) -> bool {
         matches!(self.value, ElementValue::CounterReset(_))
     }
+}
+
+/// Returns `true` if a string, hash field or member with these elements exists.
+pub(crate) fn is_present(elements: &[Element]) -> bool {
+    elements.iter().any(Element::is_data)
 }
 
 /// Returns the latest element that unconditionally assigns a value to a string, hash field or score.
@@ -285,12 +312,16 @@ pub(crate) fn assigned_amount(elements: &[Element], unit: Unit) -> Option<i128> 
 
 /// Returns the smallest unit among the counts of a string or hash field, or `None` if it has none.
 pub(crate) fn smallest_unit(elements: &[Element]) -> Option<Unit> {
-    elements.iter().filter_map(Element::unit).max()
+    elements.iter().filter(|element| !element.is_hidden()).filter_map(Element::unit).max()
 }
 
 /// Returns the sum of the counts that have `unit`.
 pub(crate) fn sum_of_counts(elements: &[Element], unit: Unit) -> i128 {
-    elements.iter().filter_map(|element| element.total(unit)).fold(0, i128::saturating_add)
+    let rests = elements.iter().filter_map(|element| match &element.value {
+        ElementValue::Count(has, count) if *has == unit => Some(count.rest()),
+        _ => None,
+    });
+    rests.fold(0, i128::saturating_add)
 }
 
 /// Returns the assigned number plus all counts in [`Unit::Fraction`], or `None` if the assigned value is not a number.
@@ -351,13 +382,13 @@ pub(crate) fn applied_score(elements: &[Element]) -> Option<&Element> {
 pub(crate) fn score_sum(elements: &[Element]) -> ScoreSum {
     let assigned = applied_score(elements).and_then(Element::assigned_score);
     let mut counts: SmallVec<(WriteOrigin, ScoreSum), 8> =
-        elements.iter().filter_map(|element| Some((element.origin, element.score_count()?.total))).collect();
+        elements.iter().filter_map(|element| Some((element.origin, element.score_count()?.rest()))).collect();
     // All nodes must add in the same order, or they could round differently.
     counts.sort_unstable_by_key(|(origin, _)| (origin.actor, origin.timestamp));
     counts.iter().fold(ScoreSum::from(assigned.unwrap_or_default()), |sum, (_, total)| sum.plus(*total))
 }
 
-/// Returns the score of a member of a sorted set, or `None` if it has no elements.
+/// Returns the score of a member of a sorted set, or `None` if it is absent.
 pub(crate) fn score(elements: &[Element]) -> Option<Score> {
-    (!elements.is_empty()).then(|| score_sum(elements).to_score())
+    is_present(elements).then(|| score_sum(elements).to_score())
 }

@@ -162,7 +162,7 @@ impl Object {
     /// entries. Takes O(log² n) time per name and O(log³ n) per selector for n entries.
     #[must_use]
     pub fn excerpt(&self, projection: &Projection) -> Option<Excerpt> {
-        if !self.has_patch() && self.collection_bytes() < PatchPolicy::DEFAULT.min_base_bytes {
+        if !self.has_patch() && self.whole_version_bytes() < PatchPolicy::DEFAULT.min_base_bytes {
             return None;
         }
         let mut state = self.merged_crdt().filter(CrdtState::is_uniform_collection)?;

@@ -13,24 +13,21 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use gramme_base::planted;
+use gramme_base::{ClusterVersion, planted};
 use gramme_vclock::Actor;
 
-use crate::crdt::element::{
-    self, Count, Element, ElementValue, Kind, NEVER, Union, Unit, WriteOrigin, Writer,
-};
+use crate::crdt::count::{Amount, Count};
+use crate::crdt::element::{self, Element, ElementValue, Kind, NEVER, Union, Unit, WriteOrigin, Writer};
 use crate::crdt::layout::entry_name;
 use crate::crdt::patch::PatchPolicy;
-use crate::crdt::state::{CrdtState, NewState};
+use crate::crdt::state::removal::COUNT_RETENTION_MS;
+use crate::crdt::state::{CrdtState, NewState, VersionFormat};
 use crate::score::ScoreSum;
 use crate::{
     BitOperation, Command, CommandError, Content, Expiry, Float, HyperLogLog, MemberRange, Reply, Score,
-    ScoreCondition, SortedSet, ValueView, float, limits,
+    ScoreCondition, SortedSet, Timestamp, ValueView, float, limits,
 };
 
-/// How long a CRDT counter that was read and deleted in one command keeps its per-node counts, in
-/// milliseconds. An isolated node may still increment its own.
-const DRAINED_COUNTER_TTL_MS: u64 = 7 * 86_400_000;
 /// The largest value that float increments count from or to. It leaves room for 80 concurrent increments of any size.
 const MAX_COUNTED_FLOAT: i128 = 10i128.pow(19) * float::SCALE;
 /// The number of members that a command changes in the time of one search for a random member.
@@ -53,9 +50,11 @@ pub(crate) struct CommandExecutor {
     pub(crate) may_take_over: bool,
     /// The most counts of this node's earlier actors that a command has found in one value, and could not take over.
     pub(crate) earlier_counts: usize,
+    /// The time up to which this node has received all writes to the key, in Unix milliseconds.
+    pub(crate) stable_before_ms: u64,
     pub(crate) is_changed: bool,
-    /// Whether float increments add to counts. Otherwise they assign their result.
-    pub(crate) counts_fractions: bool,
+    /// The version whose formats the write may use. A strict key has no concurrent writes, and needs only the first.
+    pub(crate) cluster_version: ClusterVersion,
     /// The size to which a command may grow a string, in bytes.
     pub(crate) max_string_bytes: usize,
 }
@@ -73,8 +72,9 @@ impl CommandExecutor {
             now,
             may_take_over,
             earlier_counts: 0,
+            stable_before_ms: 0,
             is_changed,
-            counts_fractions: false,
+            cluster_version: ClusterVersion::FIRST,
             max_string_bytes: limits::MAX_VALUE_BYTES,
         }
     }
@@ -100,7 +100,7 @@ impl CommandExecutor {
                 let expiry = expiry.or((!exists).then_some(Expiry::BucketDefault));
                 let expires_at = expiry.map_or(self.kept_deadline(), |expiry| self.resolve_expiry(expiry));
                 let is_reset = *return_previous && content.as_body() == b"0" && expires_at > self.now;
-                match is_reset.then(|| self.drain_counter()).flatten() {
+                match is_reset.then(|| self.reset_counter()).flatten() {
                     Some(_) if expires_at == deadline => {}
                     Some(anchor) => self.state.set_deadline(expires_at, self.origin, anchor),
                     None => self.set(content, expires_at),
@@ -132,11 +132,11 @@ impl CommandExecutor {
             }
             Command::SetFieldIfAbsent(field, _) if !self.state.elements(Some(field)).is_empty() => None,
             Command::SetFieldIfAbsent(field, value) => Some(self.set_field(field, value).into()),
-            Command::AddMembers(members) => Some(count_true(members, |member| {
-                !self.replace(Kind::Set, member, Some(ElementValue::Member))
-            })),
+            Command::AddMembers(members) => {
+                Some(count_true(members, |member| !self.replace(Kind::Set, member, ElementValue::Member)))
+            }
             Command::RemoveFields(names) | Command::RemoveMembers(names) | Command::RemoveScores(names) => {
-                kind.map(|kind| count_true(names, |name| self.replace(kind, name, None)))
+                kind.map(|kind| count_true(names, |name| self.remove(kind, name)))
                     .filter(|removed| *removed > 0)
             }
             Command::SetIfEqual { expected, .. } | Command::DeleteIfEqual(expected)
@@ -202,12 +202,17 @@ impl CommandExecutor {
                     true
                 })?
             }
+            Command::MergeBitmap(other) => {
+                let united = Union::Bitmap.unite(self.content().as_body(), other).unwrap_or_default();
+                self.extend(Union::Bitmap, || Content::from_body(&united));
+                Some(1)
+            }
             Command::TestNext => {
                 reply = Some(Reply::Number(gramme_base::ClusterVersion::TEST_NEXT.0.into()));
                 None
             }
             // `CrdtWrite` passes scripts to an interpreter, and calls `fold`.
-            Command::Script(_) | Command::Fold => return Err(CommandError::WrongType),
+            Command::Script(_) | Command::Fold { .. } => return Err(CommandError::WrongType),
         };
         let creates_key = !exists
             && (command.can_grow()
@@ -224,7 +229,7 @@ impl CommandExecutor {
 
     /// Removes the data that no read returns. Unlike other commands, it leaves the deadline of an absent key as it is, because a
     /// new one would apply to a key that is created concurrently.
-    pub(crate) fn fold(&mut self) {
+    pub(crate) fn fold(&mut self, removed_by_ms: u64) {
         let now = self.origin.timestamp.millis();
         self.is_changed |= self.state.may_hide_data(now);
         self.state.prepare_command(self.writer());
@@ -232,12 +237,21 @@ impl CommandExecutor {
             self.state.expire(now);
         }
         self.state.remove_losers();
+        self.state.erase_hidden(Timestamp::from_millis(removed_by_ms.min(now) + 1));
     }
 
     /// Returns the version that the commands have produced.
-    pub(crate) fn into_version(self, patches: Option<PatchPolicy>) -> NewState {
+    pub(crate) fn into_version(self, patches: Option<PatchPolicy>, max_bytes: usize) -> NewState {
         let writer = self.writer();
-        self.state.into_version(writer, patches)
+        self.state.into_version(
+            writer,
+            VersionFormat {
+                cluster_version: self.cluster_version,
+                patches,
+                max_bytes,
+                stable_before_ms: self.stable_before_ms,
+            },
+        )
     }
 
     /// Returns the current value and its expiry time, or `None` if the key is absent.
@@ -270,7 +284,10 @@ impl CommandExecutor {
                 Command::PopMembers { count, .. } if is_large => {
                     (*count).min(stored as u64) as usize * CHANGES_PER_SEARCH
                 }
-                Command::Fold => stored,
+                Command::Fold { .. } => stored,
+                Command::Delete if self.is_upgraded() && self.state.has_remote_writers(self.writer()) => {
+                    stored
+                }
                 Command::RemoveScoreRange(MemberRange::Names { .. }) if is_large && has_new_scores => stored,
                 Command::RemoveScoreRange(range) if is_large => range
                     .ranks(&self.state.layers(Some(self.writer())), false)
@@ -279,6 +296,10 @@ impl CommandExecutor {
             };
         }
         visited > limit
+    }
+
+    fn is_upgraded(&self) -> bool {
+        self.cluster_version >= ClusterVersion::SECOND
     }
 
     const fn writer(&self) -> Writer {
@@ -346,9 +367,10 @@ impl CommandExecutor {
     fn extend(&mut self, union: Union, content: impl FnOnce() -> Content) {
         let origin = self.origin;
         let exists = self.state.kind().is_some();
+        let deleted = self.state.horizon().values();
         let elements = self.state.key_elements_mut();
-        let oldest =
-            elements.extract_if(.., |element| !element.is_deadline()).map(|element| element.anchor).min();
+        let replaced = elements.extract_if(.., |element| !element.is_deadline()).filter(Element::is_data);
+        let oldest = replaced.map(|element| element.anchor.max(deleted)).min();
         let value = ElementValue::Extended(union, content());
         elements.push(Element { origin, anchor: oldest.filter(|_| exists).unwrap_or(origin), value });
         if !exists && self.ttl > 0 {
@@ -410,7 +432,7 @@ impl CommandExecutor {
         let current = current.map_or(Some(Float::ZERO), |text| Float::parse(&text));
         let (current, by) = current.zip(Float::parse(by)).ok_or(CommandError::NotAFloat)?;
         let sum = current.add_to_text(by).ok_or(CommandError::NotFinite)?;
-        let is_counted = self.counts_fractions && self.count_up_to(field, &sum).is_some();
+        let is_counted = self.is_upgraded() && self.count_up_to(field, &sum).is_some();
         let sum = Bytes::from(sum);
         match field {
             _ if is_counted => {}
@@ -439,7 +461,7 @@ impl CommandExecutor {
         let members: Vec<_> =
             sample.iter().map(|member| Bytes::copy_from_slice(entry_name(member.entry))).collect();
         for member in &members {
-            self.replace(Kind::Set, member, None);
+            self.remove(Kind::Set, member);
         }
         members
     }
@@ -455,8 +477,7 @@ impl CommandExecutor {
         for (name, score) in members {
             let current = element::score(&self.state.elements(Some(name)));
             if condition.allows(current, *score) {
-                let value = ElementValue::Score { score: *score, if_greater: condition.if_greater };
-                self.replace(Kind::SortedSet, name, Some(value));
+                self.assign_score(name, *score, condition.if_greater);
                 let is_counted = current.is_none_or(|current| count_changed && current != *score);
                 counted = Some(counted.unwrap_or(0) + i64::from(is_counted));
             }
@@ -466,8 +487,8 @@ impl CommandExecutor {
 
     /// Adds to this actor's count of a score. Returns the new score, or `None` if it does not meet `condition`.
     ///
-    /// An increment that may only raise or only lower the score assigns its result instead. A concurrent assignment
-    /// with the same condition would remove the count, including the part that it has not observed.
+    /// An increment that may only raise or only lower the score assigns its result instead, so that the greatest or least
+    /// of concurrent results applies.
     fn increment_score(
         &mut self,
         name: &Bytes,
@@ -484,30 +505,42 @@ impl CommandExecutor {
             return Ok(None);
         }
         if condition.if_greater.is_some() {
-            let value = ElementValue::Score { score, if_greater: condition.if_greater };
-            self.replace(Kind::SortedSet, name, Some(value));
-            return Ok(Some(score));
+            self.assign_score(name, score, condition.if_greater);
+        } else {
+            self.move_score(name, score);
         }
-        self.take_over_counts(Kind::SortedSet, Some(name));
+        Ok(Some(score))
+    }
+
+    /// Assigns a score. With a condition, it replaces only what this write has observed.
+    fn assign_score(&mut self, name: &Bytes, score: Score, if_greater: Option<bool>) {
+        let value = ElementValue::Score { score, if_greater };
+        if if_greater.is_some() {
+            self.remove(Kind::SortedSet, name);
+            self.state.entry_mut(Kind::SortedSet, name).push(Element::new(self.origin, value));
+        } else {
+            self.replace(Kind::SortedSet, name, value);
+        }
+    }
+
+    /// Adds to this actor's count of a member, so that it has `score`.
+    fn move_score(&mut self, name: &Bytes, score: Score) {
         let origin = self.origin;
-        let elements = self.state.entry_mut(Kind::SortedSet, name);
+        let elements = self.own_counts(Kind::SortedSet, Some(name));
         let delta = ScoreSum::from(score).minus(element::score_sum(elements));
         let own = elements.iter_mut().find_map(|element| match &mut element.value {
             ElementValue::ScoreCount(count) if count.writer == origin.actor => Some(count),
             _ => None,
         });
-        if let Some(count) = own {
-            count.total = count.total.plus(delta);
-        } else {
-            let count = Count { writer: origin.actor, generation: 0, total: delta };
-            elements.push(Element::new(origin, ElementValue::ScoreCount(count)));
+        if let Some(rest) = add_to(own, delta) {
+            elements.push(Element::new(origin, ElementValue::ScoreCount(Count::new(origin.actor, rest))));
         }
         // Counts cannot represent an infinite score, or one that is tiny compared to them.
-        let is_finite = elements.iter().filter_map(Element::score_count).all(|count| count.total.is_finite());
+        let is_finite =
+            elements.iter().filter_map(Element::score_count).all(|count| count.rest().is_finite());
         if !is_finite || element::score(elements) != Some(score) {
-            self.replace(Kind::SortedSet, name, Some(ElementValue::Score { score, if_greater: None }));
+            self.assign_score(name, score, None);
         }
-        Ok(Some(score))
     }
 
     /// Removes up to `limit` members of a range by name, and returns them.
@@ -517,13 +550,23 @@ impl CommandExecutor {
         for (name, _) in &mut members {
             // A shared buffer would keep the whole set in memory.
             *name = Bytes::copy_from_slice(name);
-            self.replace(Kind::SortedSet, name, None);
+            self.remove(Kind::SortedSet, name);
         }
         members
     }
 
     fn delete(&mut self, deadline: u64) {
-        self.state = CrdtState::cleared(self.origin);
+        // No node is counting in a set or in text, whose delete can therefore be a plain tombstone.
+        let may_have_counts = match self.state.kind() {
+            Some(Kind::Set) => false,
+            Some(Kind::String) => self.string().is_some_and(|string| float::is_number(&string)),
+            Some(Kind::Hash | Kind::SortedSet) | None => true,
+        };
+        if self.is_upgraded() && may_have_counts {
+            self.state.delete(self.writer());
+        } else {
+            self.state = CrdtState::cleared(self.origin);
+        }
         self.retain_deadline(deadline);
     }
 
@@ -545,14 +588,27 @@ impl CommandExecutor {
     }
 
     /// Replaces all elements of a hash field or set member. Returns `true` if it existed.
-    fn replace(&mut self, kind: Kind, name: &Bytes, value: Option<ElementValue>) -> bool {
-        let elements = value.map(|value| Element::new(self.origin, value)).into_iter().collect();
-        !std::mem::replace(self.state.entry_mut(kind, name), elements).is_empty()
+    fn replace(&mut self, kind: Kind, name: &Bytes, value: ElementValue) -> bool {
+        let elements = vec![Element::new(self.origin, value)];
+        element::is_present(&std::mem::replace(self.state.entry_mut(kind, name), elements))
+    }
+
+    /// Removes what this write has observed of a hash field or set member. Returns `true` if it existed.
+    fn remove(&mut self, kind: Kind, name: &Bytes) -> bool {
+        let elements = std::mem::take(self.state.entry_mut(kind, name));
+        let existed = element::is_present(&elements);
+        if self.is_upgraded()
+            && let hidden = self.state.remainders(self.writer(), elements)
+            && !hidden.is_empty()
+        {
+            *self.state.entry_mut(kind, name) = hidden;
+        }
+        existed
     }
 
     /// Sets a hash field. Returns `true` if the field is new.
     fn set_field(&mut self, field: &Bytes, value: &Bytes) -> bool {
-        !self.replace(Kind::Hash, field, Some(ElementValue::Field(value.clone())))
+        !self.replace(Kind::Hash, field, ElementValue::Field(value.clone()))
     }
 
     fn increment(&mut self, field: Option<&Bytes>, by: i64) -> Result<i64, CommandError> {
@@ -570,16 +626,30 @@ impl CommandExecutor {
     /// Records an increment of a counter or hash field.
     fn count(&mut self, field: Option<&Bytes>, unit: Unit, delta: i128) {
         self.state.key_elements_mut().retain(|element| !element.is_counter_reset());
-        self.take_over_counts(Kind::Hash, field);
+        self.own_counts(Kind::Hash, field);
         self.add(field, unit, delta, None);
     }
 
-    /// Resets a counter to 0 by subtracting what this node has observed, which preserves concurrent
-    /// increments.
+    /// Resets a counter to 0, and preserves concurrent increments. Returns the latest write that it has read, whose delete also
+    /// deletes the 0, or `None` if the string is neither an integer nor a float counter.
+    fn reset_counter(&mut self) -> Option<WriteOrigin> {
+        if !self.is_upgraded() {
+            return self.drain_counter();
+        }
+        let read = self.state.elements(None);
+        element::assigned_amount(&read, element::smallest_unit(&read).unwrap_or(Unit::One))
+            .filter(|_| !planted!(CrdtOverwriteCounter))?;
+        let latest = read.iter().filter(|element| element.is_data()).map(|element| element.anchor).max();
+        let anchor = latest.map_or(self.origin, |latest| latest.max(self.state.horizon().values()));
+        self.state.remove_string(self.writer());
+        self.add(None, Unit::One, 0, (!planted!(CrdtUnanchoredDrain)).then_some(anchor));
+        Some(anchor)
+    }
+
+    /// Does the work of [`Self::reset_counter`] in cluster version 1, by subtracting what this node has observed.
     ///
     /// Each amount is subtracted separately and anchored at the write that added it, so that a concurrent
-    /// delete of that write does not leave the counter negative. Returns the latest anchor, or `None` if the
-    /// string is neither an integer nor a float counter.
+    /// delete of that write does not leave the counter negative.
     ///
     /// An integer without counts is removed instead. No write changes it in place, and an erasure could not remove its subtraction.
     fn drain_counter(&mut self) -> Option<WriteOrigin> {
@@ -597,15 +667,14 @@ impl CommandExecutor {
             return Some(anchor);
         }
         elements.retain(|element| !element.is_counter_reset());
-        self.take_over_counts(Kind::String, None);
-        let elements = self.state.key_elements_mut();
+        let elements = self.own_counts(Kind::String, None);
         let assignment =
             element::assignment(elements).map(|element| ((element.anchor, assigned_unit), assigned));
         let mut amounts: BTreeMap<(WriteOrigin, Unit), i128> = assignment.into_iter().collect();
         for element in elements.iter() {
-            if let ElementValue::Count(unit, count) = element.value {
-                let amount = amounts.entry((element.anchor, unit)).or_default();
-                *amount = amount.saturating_add(count.total);
+            if let ElementValue::Count(unit, count) = &element.value {
+                let amount = amounts.entry((element.anchor, *unit)).or_default();
+                *amount = amount.saturating_add(count.rest());
             }
         }
         let Some((&(latest, _), _)) = amounts.last_key_value() else {
@@ -618,85 +687,99 @@ impl CommandExecutor {
         Some(latest)
     }
 
-    /// Drains a counter and marks it as absent. Returns `false` if the key is not a counter.
+    /// Removes what this write has observed of a counter. Returns `false` if the key is not a counter.
+    ///
+    /// Cluster version 1 drains the counter, and marks it as absent.
     fn delete_counter(&mut self, deadline: u64) -> bool {
         let has_counts = element::smallest_unit(self.state.key_elements_mut()).is_some();
+        if has_counts && self.is_upgraded() {
+            self.state.remove_string(self.writer());
+            return true;
+        }
         let Some(anchor) = has_counts.then(|| self.drain_counter()).flatten() else { return false };
         let origin = self.origin;
-        let value = ElementValue::CounterReset(self.now + DRAINED_COUNTER_TTL_MS);
+        let value = ElementValue::CounterReset(self.now + COUNT_RETENTION_MS);
         let elements = self.state.key_elements_mut();
         elements.retain(|element| deadline != NEVER || !element.is_deadline());
         elements.push(Element { origin, anchor, value });
         true
     }
 
-    /// Returns the elements of an entry of type `kind`, or those of the key if `field` is `None`.
-    fn counter_mut(&mut self, kind: Kind, field: Option<&Bytes>) -> &mut Vec<Element> {
-        match field {
-            Some(field) => self.state.entry_mut(kind, field),
-            None => self.state.key_elements_mut(),
-        }
-    }
-
     /// Adds `delta` to this actor's count with the given anchor, or to the one that is anchored at itself.
     ///
-    /// The count keeps its origin, so that a reset on another node removes the entire count.
+    /// The count keeps its origin, so that an assignment on another node removes the entire count.
     fn add(&mut self, field: Option<&Bytes>, unit: Unit, delta: i128, anchor: Option<WriteOrigin>) {
         let origin = self.origin;
-        let elements = self.counter_mut(Kind::Hash, field);
-        for element in elements.iter_mut() {
-            if let ElementValue::Count(has, count) = &mut element.value
-                && *has == unit
-                && count.writer == origin.actor
-                && element.anchor == anchor.unwrap_or(element.origin)
+        let elements = self.state.elements_mut(Kind::Hash, field);
+        let own = elements.iter_mut().find_map(|element| match &mut element.value {
+            ElementValue::Count(has, count)
+                if *has == unit
+                    && count.writer == origin.actor
+                    && element.anchor == anchor.unwrap_or(element.origin) =>
             {
-                count.total = count.total.saturating_add(delta);
                 if planted!(CrdtCounterTimestamp) {
-                    element.origin = origin;
-                    element.anchor = origin;
+                    (element.origin, element.anchor) = (origin, origin);
                 }
-                return;
+                Some(count)
             }
+            _ => None,
+        });
+        if let Some(rest) = add_to(own, delta) {
+            let value = ElementValue::Count(unit, Count::new(origin.actor, rest));
+            elements.push(Element { origin, anchor: anchor.unwrap_or(origin), value });
         }
-        let value = ElementValue::Count(unit, Count { writer: origin.actor, generation: 0, total: delta });
-        elements.push(Element { origin, anchor: anchor.unwrap_or(origin), value });
     }
 
-    /// Combines all counts that this node has written to a counter, hash field or score into the oldest one of their unit, if
-    /// some belong to its earlier actors.
-    fn take_over_counts(&mut self, kind: Kind, field: Option<&Bytes>) {
+    /// Prepares the elements of a counter, hash field or score for an increment, and returns them.
+    ///
+    /// If some counts belong to this node's earlier actors, combines all that the node has written into the oldest of their unit.
+    fn own_counts(&mut self, kind: Kind, field: Option<&Bytes>) -> &mut Vec<Element> {
         let actor = self.origin.actor;
-        let may_take_over = self.may_take_over;
+        let is_upgraded = self.is_upgraded();
         let writers = self.state.writers().iter().filter(|writer| writer.node == self.node);
         let earlier: Vec<Actor> =
             writers.map(|writer| writer.actor).filter(|other| *other != actor).collect();
-        let elements = self.counter_mut(kind, field);
+        let is_ours = |element: &Element| {
+            element.count_owner().is_some_and(|(writer, _)| writer == actor || earlier.contains(&writer))
+        };
+        let elements = self.state.counts_mut(self.writer(), kind, field);
+        // The 0 of a reset has an older anchor, which the increments must not inherit.
+        let is_reset = |element: &Element| matches!(&element.value, ElementValue::Count(_, count) if count.total == 0 && element.anchor != element.origin);
+        elements.retain(|element| !(is_upgraded && is_reset(element) && is_ours(element)));
         let owners = elements.iter().filter_map(Element::count_owner);
         let earlier_counts = owners.filter(|(writer, _)| earlier.contains(writer)).count();
-        if earlier_counts == 0 || !may_take_over {
+        if earlier_counts == 0 || !self.may_take_over {
             self.earlier_counts = self.earlier_counts.max(earlier_counts);
-            return;
+            return elements;
         }
-        let is_ours = |(writer, _): (Actor, u64)| writer == actor || earlier.contains(&writer);
         // The counts of a score have no unit.
         for unit in [None, Some(Unit::One), Some(Unit::Fraction)] {
-            let is_combined =
-                |element: &mut Element| element.unit() == unit && element.count_owner().is_some_and(is_ours);
-            let ours: Vec<Element> = elements.extract_if(.., is_combined).collect();
+            let mut ours: Vec<Element> =
+                elements.extract_if(.., |element| element.unit() == unit && is_ours(element)).collect();
+            ours.sort_by_key(|element| (element.anchor, element.origin));
             let generations = ours.iter().filter_map(Element::count_owner).map(|(_, generation)| generation);
             let generation = generations.max().unwrap_or(0).saturating_add(1);
-            let value = if let Some(unit) = unit {
-                let total = element::sum_of_counts(&ours, unit);
-                ElementValue::Count(unit, Count { writer: actor, generation, total })
-            } else {
-                let totals = ours.iter().filter_map(Element::score_count).map(|count| count.total);
-                let total = totals.fold(ScoreSum::default(), ScoreSum::plus);
-                ElementValue::ScoreCount(Count { writer: actor, generation, total })
-            };
-            let oldest = ours.into_iter().min_by_key(|element| (element.anchor, element.origin));
-            elements.extend(oldest.map(|oldest| Element { value, ..oldest }));
+            let Some((oldest, others)) = ours.split_first_mut() else { continue };
+            match &mut oldest.value {
+                ElementValue::Count(unit, count) => {
+                    count.take_over(actor, generation, element::sum_of_counts(others, *unit));
+                }
+                ElementValue::ScoreCount(count) => {
+                    count.take_over(actor, generation, element::score_sum(others));
+                }
+                _ => {}
+            }
+            elements.push(oldest.clone());
         }
+        elements
     }
+}
+
+/// Adds `delta` to `count`. Returns the total of a new count, if there is none or the sum has hidden it.
+fn add_to<T: Amount>(count: Option<&mut Count<T>>, delta: T) -> Option<T> {
+    let Some(count) = count else { return Some(delta) };
+    count.total = count.total.plus(delta);
+    count.hidden_since().map(|_| T::default())
 }
 
 /// Calls `change` on each item and returns the number of calls that returned `true`.
@@ -707,7 +790,7 @@ fn count_true<T>(items: &[T], change: impl FnMut(&T) -> bool) -> i64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{BitField, Overflow, Timestamp};
+    use crate::{BitField, Overflow};
 
     #[test]
     fn repeated_edits_reuse_buffer_and_spare_clones() {

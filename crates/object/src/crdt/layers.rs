@@ -24,7 +24,8 @@ use gramme_base::planted;
 
 use crate::crdt::element::{self, Element, Kind};
 use crate::crdt::layout::{
-    Cursor, EncodedState, Encoder, Form, Order, Slot, Totals, entry_name, name_score, without_marks,
+    Cursor, EncodedState, Encoder, Form, Order, Slot, Totals, entry_name, is_member, name_score,
+    without_marks,
 };
 use crate::{Content, Score};
 
@@ -53,11 +54,10 @@ pub(crate) struct Member<'a> {
 }
 
 impl<'a> Member<'a> {
-    /// Returns the member in an entry of `layer`, or `None` if the entry records a removal.
+    /// Returns the member in an entry of `layer`, or `None` if the entry records a removal or is hidden.
     #[inline]
     fn new(layer: &'a EncodedState, entry: &'a [u8]) -> Option<Self> {
-        let entry = if layer.is_patch() { without_marks(entry)? } else { entry };
-        Some(Self { layer, entry })
+        Some(Self { layer, entry: layer.member(entry)? })
     }
 
     #[inline]
@@ -152,7 +152,7 @@ pub(crate) fn encode_patch(
         };
         beneath.extend(score_beneath.map(|score| Slot { score, index }));
         if let Some((_, elements)) = updates.next_if(|(updated, _)| *updated == name) {
-            let new = without_marks(encoder.put_entry(name, elements));
+            let new = without_marks(encoder.put_entry(name, elements)).filter(|entry| is_member(entry));
             totals.replace(old.map(|old| old.entry), new);
             let score = match kind {
                 Kind::SortedSet => element::score_sum(elements).to_score(),
@@ -243,7 +243,7 @@ impl Layers {
                 return next_member(columns);
             }
             let layer = self.0.first()?;
-            Member::new(layer, layer.entry(indexes.next()?)?)
+            indexes.by_ref().map_while(|index| layer.entry(index)).find_map(|entry| Member::new(layer, entry))
         })
     }
 
@@ -252,7 +252,7 @@ impl Layers {
         debug_assert!(!self.is_ordered() && self.0.len() <= 1);
         let layer = self.0.first();
         let indexes = 0..layer.map_or(0, EncodedState::len);
-        indexes.filter_map(move |index| Some(Member { layer: layer?, entry: layer?.entry(index)? }))
+        indexes.filter_map(move |index| Member::new(layer?, layer?.entry(index)?))
     }
 
     fn runs(&self) -> impl Iterator<Item = Run<'_>> {
@@ -392,10 +392,10 @@ impl Layers {
         let ranks = random_ranks(self.len(), count, seed).into_iter();
         match &self.0[..] {
             // Any order gives the same distribution.
-            [layer] if !layer.is_excerpt() => {
+            [layer] if !layer.is_excerpt() && layer.hidden.length == 0 => {
                 ranks.filter_map(|index| Member::new(layer, layer.entry(index)?)).collect()
             }
-            [_, _, ..] if ranks.len() > self.len() / MEMBERS_PER_SEARCH => {
+            [base, ..] if !base.is_excerpt() && ranks.len() > self.len() / MEMBERS_PER_SEARCH => {
                 let all: Vec<_> = self.members().collect();
                 ranks.filter_map(|index| all.get(index).copied()).collect()
             }

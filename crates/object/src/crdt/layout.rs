@@ -5,11 +5,14 @@
 //! and a write copies the entries that it does not change without decoding them.
 //!
 //! ```text
-//! state   = u8 form | u8 kind | u64 cleared timestamp | u64 cleared actor
+//! state   = u8 form | u8 kind | u64 deleted timestamp | u64 deleted actor
 //!           | u32 writers | (u64 actor, u64 node, u64 observed)* | with form 4: u32 all writers, u32 index of each writer
-//!           | element* | entry* | order | u32 offset of each entry | u32 entries
+//!           | horizon | element* | entry* | order | with forms 5 and 6: totals of the hidden entries
+//!           | u32 offset of each entry | u32 entries
+//! horizon = optional (u8 12 | u64 overwritten timestamp | u64 overwritten actor) | optional (u8 13 | u64 expiry time)
 //! entry   = bytes name | element+
 //! element = u8 tag | varint writer index | u64 timestamp | with tag bit 7: (u64, u64) anchor | data
+//!           | with tag bit 6: u64 observed, u64 removal time, and without bit 5 the taken amount, encoded as the total is
 //! bytes   = varint length | u8*
 //! slot    = f64 score | u32 entry index
 //! totals  = u32 members | u32 bytes of their entries and offsets
@@ -30,6 +33,10 @@
 //! | 10 | extended HyperLogLog | As for a string |
 //! | 11 | count in units of 10^-17, from cluster version 2 on | As for a count |
 //!
+//! From cluster version 2 on, tag bit 6 marks a count from which an amount is [taken](crate::crdt::count), and bit 5 one that is
+//! hidden. Hidden counts follow the other data of their entry. An entry that starts with one is no member, and has no slot.
+//! Without the first part of the [`Horizon`], the state is overwritten where it is deleted.
+//!
 //! The kind is that of the entries: 0 if there are none, 1 for a hash, 2 for a set and 3 for a sorted set.
 //! A patch or excerpt has a kind even if it has no entries. Each entry of a patch ends with at least one mark.
 //!
@@ -40,6 +47,7 @@
 //! | 2 | [excerpt](crate::crdt::excerpt) | `u32` rank of each entry, or `u32::MAX` if it is not needed, `totals` |
 //! | 3 | base | `u32` entry indexes in order of score |
 //! | 4 | patch that omits writers, from cluster version 2 on | As for a patch |
+//! | 5, 6 | whole and base with hidden entries, from cluster version 2 on | As for forms 0 and 3 |
 //!
 //! Fixed-width numbers are little-endian, and varints are LEB128. Writers are in order of first use, so that
 //! adding one does not change the indexes in existing entries. From cluster version 2 on, a writer with the actor 0 holds the
@@ -52,9 +60,11 @@ use gramme_base::DecodeError;
 use gramme_vclock::{Actor, Dot};
 use smallvec::SmallVec;
 
+use crate::crdt::count::{Amount, Count, Taken};
 use crate::crdt::element::{
-    self, Count, EVERY_ACTOR, Element, ElementValue, Kind, NEVER, Union, Unit, WriteOrigin, Writer,
+    self, EVERY_ACTOR, Element, ElementValue, Kind, NEVER, Union, Unit, WriteOrigin, Writer,
 };
+use crate::crdt::horizon::Horizon;
 use crate::score::ScoreSum;
 use crate::{Content, Score, Timestamp, limits};
 
@@ -70,14 +80,21 @@ const TAG_SCORE_COUNT: u8 = 8;
 const TAG_BITMAP: u8 = 9;
 const TAG_HYPERLOGLOG: u8 = 10;
 const TAG_FRACTION_COUNT: u8 = 11;
-const MAX_TAG: u8 = TAG_HYPERLOGLOG;
+const TAG_OVERWRITTEN: u8 = 12;
+const TAG_EXPIRED: u8 = 13;
+const MAX_TAG: u8 = TAG_EXPIRED;
+const TAG_IS_HIDDEN: u8 = 0x20;
+const TAG_HAS_TAKEN: u8 = 0x40;
 const TAG_HAS_ANCHOR: u8 = 0x80;
+const TAG_FLAGS: u8 = TAG_IS_HIDDEN | TAG_HAS_TAKEN | TAG_HAS_ANCHOR;
 
 const FORM_WHOLE: u8 = 0;
 const FORM_PATCH: u8 = 1;
 const FORM_EXCERPT: u8 = 2;
 const FORM_BASE: u8 = 3;
 const FORM_SPARSE_PATCH: u8 = 4;
+const FORM_WHOLE_WITH_HIDDEN: u8 = 5;
+const FORM_BASE_WITH_HIDDEN: u8 = 6;
 
 const KIND_NONE: u8 = 0;
 const KIND_HASH: u8 = 1;
@@ -128,6 +145,12 @@ impl Totals {
         self.bytes = self.bytes.saturating_add(bytes(new)).saturating_sub(bytes(old));
     }
 
+    fn count_if_hidden(&mut self, entry: &[u8]) {
+        if first_section(entry) == Some(Section::HiddenCounts) {
+            self.replace(None, Some(entry));
+        }
+    }
+
     fn parse(mut input: &[u8]) -> Option<Self> {
         let totals = Self { length: input.try_get_u32_le().ok()?, bytes: input.try_get_u32_le().ok()? };
         // This bounds the memory for a sample of all members.
@@ -137,6 +160,25 @@ impl Totals {
     fn put(self, out: &mut Vec<u8>) {
         out.put_u32_le(self.length);
         out.put_u32_le(self.bytes);
+    }
+}
+
+/// The parts of an entry, in their order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Section {
+    Data,
+    HiddenCounts,
+    Marks,
+}
+
+impl Section {
+    #[inline]
+    const fn of(tag: u8) -> Self {
+        match tag & !TAG_HAS_ANCHOR {
+            TAG_MARK => Self::Marks,
+            _ if tag & TAG_IS_HIDDEN != 0 => Self::HiddenCounts,
+            _ => Self::Data,
+        }
     }
 }
 
@@ -184,8 +226,9 @@ pub(crate) const NO_DOT: Dot = Dot::new(Actor(0), 0);
 pub(crate) struct EncodedState {
     pub(crate) dot: Dot,
     pub(crate) form: Form,
-    /// All writes that precede this one are deleted.
-    pub(crate) cleared_before: WriteOrigin,
+    pub(crate) horizon: Horizon,
+    /// The entries of a whole state or base that have only hidden counts.
+    pub(crate) hidden: Totals,
     /// The listed writers, which are all writers unless there is a `subset`.
     pub(crate) writers: Vec<Writer>,
     subset: Option<Box<WriterSubset>>,
@@ -205,7 +248,8 @@ impl EncodedState {
         Self {
             dot: NO_DOT,
             form: Form::Whole,
-            cleared_before,
+            horizon: Horizon::at(cleared_before),
+            hidden: Totals::default(),
             writers,
             subset: None,
             key_elements,
@@ -223,7 +267,7 @@ impl EncodedState {
     pub(crate) fn validate(content: Content, is_excerpt: bool) -> Result<Content, DecodeError> {
         let body = content.body();
         if let [form, kind, ..] = body[..]
-            && (form > FORM_SPARSE_PATCH || kind > KIND_SORTED_SET)
+            && (form > FORM_BASE_WITH_HIDDEN || kind > KIND_SORTED_SET)
         {
             return Err(DecodeError::UnsupportedVersion(form.max(kind)));
         }
@@ -246,7 +290,7 @@ impl EncodedState {
         });
         std::iter::once(key_elements).chain(entries).any(|mut input| {
             while let Some(&tag) = input.first() {
-                if (tag & !TAG_HAS_ANCHOR) > MAX_TAG {
+                if (tag & !TAG_FLAGS) > MAX_TAG {
                     return true;
                 }
                 if RawElement::parse(&mut input).is_none() {
@@ -279,9 +323,17 @@ impl EncodedState {
         let offsets = take_last(&mut data, u32::from_le_bytes(*entries) as usize, OFFSET_BYTES)?;
         let [form, kind] = *data.first_chunk()?;
         let is_sparse = form == FORM_SPARSE_PATCH;
+        let hidden = match form {
+            FORM_WHOLE_WITH_HIDDEN | FORM_BASE_WITH_HIDDEN => {
+                Totals::parse(take_last(&mut data, 1, TOTALS_BYTES)?)?
+            }
+            _ => Totals::default(),
+        };
+        let members = (offsets.len() / OFFSET_BYTES).checked_sub(hidden.length as usize)?;
         let (form, order) = match form {
-            FORM_WHOLE => (Form::Whole, &[][..]),
-            _ => parse_order(&mut data, form, offsets.len() / OFFSET_BYTES)?,
+            FORM_WHOLE | FORM_WHOLE_WITH_HIDDEN => (Form::Whole, &[][..]),
+            FORM_BASE | FORM_BASE_WITH_HIDDEN if offsets.is_empty() => return None,
+            _ => parse_order(&mut data, form, members)?,
         };
         let mut input = data.get(2..offset(offsets, 0).unwrap_or(data.len()))?;
         let kind = match (kind, form != Form::Whole || !offsets.is_empty()) {
@@ -291,7 +343,7 @@ impl EncodedState {
             (KIND_SORTED_SET, true) => Some(Kind::SortedSet),
             _ => return None,
         };
-        let cleared_before = get_origin(&mut input)?;
+        let deleted = get_origin(&mut input)?;
         let writers_len = (input.try_get_u32_le().ok()? as usize).checked_mul(WRITER_BYTES)?;
         let (writers, _) = input.split_off(..writers_len)?.as_chunks::<WRITER_BYTES>();
         let writers = writers.iter().map(<[u8; _]>::as_slice).map(|mut writer| Writer {
@@ -303,12 +355,14 @@ impl EncodedState {
             true => Some(Box::new(WriterSubset::parse(&mut input, writers.len())?)),
             false => None,
         };
+        let horizon = get_horizon(&mut input, deleted)?;
         let data = body.slice_ref(data);
         let offsets = body.slice_ref(offsets);
         let state = Self {
             dot: NO_DOT,
             form,
-            cleared_before,
+            horizon,
+            hidden,
             writers: writers.collect(),
             subset,
             key_elements: Vec::new(),
@@ -322,22 +376,27 @@ impl EncodedState {
 
     fn validate_entries(&self) -> Option<()> {
         let mut previous = None;
+        let mut hidden = Totals::default();
         for index in 0..self.len() {
-            let mut input = self.entry(index)?;
+            let entry = self.entry(index)?;
+            let mut input = entry;
             let name = get_bytes(&mut input)?;
             if input.is_empty() || previous.replace(name).is_some_and(|previous| previous >= name) {
                 return None;
             }
-            let mut has_mark = false;
-            while !input.is_empty() {
-                let raw = RawElement::parse(&mut input)?;
-                let is_mark = matches!(raw.value, RawValue::Mark);
-                (self.is_valid(&raw, self.kind?) && (is_mark || !has_mark)).then_some(())?;
-                has_mark = is_mark;
+            if !self.is_patch() {
+                hidden.count_if_hidden(entry);
             }
-            (has_mark == self.is_patch()).then_some(())?;
+            let mut section = Section::Data;
+            while !input.is_empty() {
+                let next = Section::of(input[0]);
+                let raw = RawElement::parse(&mut input)?;
+                (self.is_valid(&raw, self.kind?) && section <= next).then_some(())?;
+                section = next;
+            }
+            ((section == Section::Marks) == self.is_patch()).then_some(())?;
         }
-        Some(())
+        (hidden == self.hidden).then_some(())
     }
 
     /// Checks that both orders are sorted, and that the first has exactly the entries that are not removals.
@@ -362,10 +421,16 @@ impl EncodedState {
 
     /// Returns the score of each entry, or `None` for a removal.
     fn scores(&self) -> impl Iterator<Item = Option<Score>> {
-        (0..self.len()).map(|index| {
-            let entry = self.entry(index)?;
-            Some(self.score(if self.is_patch() { without_marks(entry)? } else { entry }))
-        })
+        (0..self.len()).map(|index| Some(self.score(self.member(self.entry(index)?)?)))
+    }
+
+    /// Returns one of this state's entries without its marks, or `None` if it is removed or hidden.
+    #[inline]
+    pub(crate) fn member<'a>(&self, entry: &'a [u8]) -> Option<&'a [u8]> {
+        match self.is_patch() {
+            true => without_marks(entry).filter(|entry| is_member(entry)),
+            false => (self.hidden.length == 0 || is_member(entry)).then_some(entry),
+        }
     }
 
     /// Returns `true` if an element's writers exist, and it may appear in a value of type `kind`.
@@ -373,15 +438,18 @@ impl EncodedState {
         self.writer(raw.writer).is_some_and(|writer| raw.timestamp <= writer.observed)
             && match raw.value {
                 RawValue::String(_) | RawValue::Extended(..) => kind == Kind::String,
-                RawValue::Count { writer, .. } => {
+                RawValue::Count(_, RawCount { writer, .. }) => {
                     matches!(kind, Kind::String | Kind::Hash) && self.writer(writer).is_some()
                 }
                 RawValue::Field(_) => kind == Kind::Hash,
                 RawValue::Member => kind == Kind::Set,
                 RawValue::Mark => kind != Kind::String,
                 RawValue::Score { .. } => kind == Kind::SortedSet,
-                RawValue::ScoreCount { writer, total, .. } => {
-                    kind == Kind::SortedSet && self.writer(writer).is_some() && total.is_finite()
+                RawValue::ScoreCount(RawCount { writer, total, taken, .. }) => {
+                    kind == Kind::SortedSet
+                        && self.writer(writer).is_some()
+                        && total.is_finite()
+                        && taken.is_none_or(|taken| total.minus(taken.amount).is_finite())
                 }
                 RawValue::CounterReset(expires_at) | RawValue::Deadline { expires_at, .. } => {
                     kind == Kind::String && (expires_at <= limits::MAX_EXPIRY_MS || expires_at == NEVER)
@@ -396,16 +464,12 @@ impl EncodedState {
             RawValue::Extended(union, bytes) => {
                 ElementValue::Extended(union, Content::from_bytes(self.share(bytes)).ok()?)
             }
-            RawValue::Count { unit, writer, generation, total } => {
-                ElementValue::Count(unit, Count { writer: actor(writer)?, generation, total })
-            }
+            RawValue::Count(unit, count) => ElementValue::Count(unit, count.resolve(actor(count.writer)?)),
             RawValue::Field(bytes) => ElementValue::Field(self.share(bytes)),
             RawValue::Member => ElementValue::Member,
             RawValue::Mark => ElementValue::Mark,
             RawValue::Score { score, if_greater } => ElementValue::Score { score, if_greater },
-            RawValue::ScoreCount { writer, generation, total } => {
-                ElementValue::ScoreCount(Count { writer: actor(writer)?, generation, total })
-            }
+            RawValue::ScoreCount(count) => ElementValue::ScoreCount(count.resolve(actor(count.writer)?)),
             RawValue::CounterReset(expires_at) => ElementValue::CounterReset(expires_at),
             RawValue::Deadline { expires_at, since } => ElementValue::Deadline { expires_at, since },
         };
@@ -442,7 +506,11 @@ impl EncodedState {
         match self.form {
             Form::Patch { totals, .. } | Form::Excerpt(totals) => totals,
             Form::Whole | Form::Base => {
-                Totals { length: self.len() as u32, bytes: (self.entry_bytes() - self.order.len()) as u32 }
+                let bytes = (self.entry_bytes() - self.order.len()) as u32;
+                Totals {
+                    length: self.len() as u32 - self.hidden.length,
+                    bytes: bytes.saturating_sub(self.hidden.bytes),
+                }
             }
         }
     }
@@ -490,7 +558,7 @@ impl EncodedState {
     /// Returns the numbers of the slots of one order.
     pub(crate) const fn slots(&self, order: Order) -> Range<usize> {
         match (self.form, order) {
-            (Form::Base, Order::Own) => 0..self.len(),
+            (Form::Base, Order::Own) => 0..self.order.len() / OFFSET_BYTES,
             (Form::Patch { own_slots, .. }, Order::Own) => 0..own_slots as usize,
             (Form::Patch { own_slots, .. }, Order::Beneath) => {
                 own_slots as usize..self.order.len() / SLOT_BYTES
@@ -579,7 +647,7 @@ impl EncodedState {
             return score;
         }
         match RawElement::parse(&mut input).map(|raw| raw.value) {
-            Some(RawValue::ScoreCount { total, .. }) if input.is_empty() => {
+            Some(RawValue::ScoreCount(RawCount { total, taken: None, .. })) if input.is_empty() => {
                 ScoreSum::default().plus(total).to_score()
             }
             _ => self.combined_score(entry),
@@ -608,8 +676,33 @@ impl EncodedState {
         writers.any(|writer| writer.actor == origin.actor || writer.actor == EVERY_ACTOR)
     }
 
+    /// Returns `true` if this state, which lacks `element`, has removed it. An expiry is no removal, because it can be revoked.
+    pub(crate) fn has_removed(&self, element: &Element) -> bool {
+        self.has_observed(element.origin)
+            && (element.anchor >= self.horizon.expiry() || element.is_deadline())
+    }
+
+    /// Returns the names of the entries that have a count. Takes O(n) time for n entries.
+    pub(crate) fn counted_names(&self) -> impl Iterator<Item = Bytes> {
+        self.names_where(self.kind != Some(Kind::Set), |entry| {
+            raw_elements(entry).any(|raw| matches!(raw.value, RawValue::Count(..) | RawValue::ScoreCount(_)))
+        })
+    }
+
+    /// Returns the names of the entries that have nothing but hidden counts.
+    pub(crate) fn hidden_names(&self) -> impl Iterator<Item = Bytes> {
+        let may_have = self.is_patch() || self.hidden.length > 0;
+        self.names_where(may_have, |entry| first_section(entry) == Some(Section::HiddenCounts))
+    }
+
+    fn names_where(&self, may_have: bool, is_selected: fn(&[u8]) -> bool) -> impl Iterator<Item = Bytes> {
+        let entries = (0..if may_have { self.len() } else { 0 }).filter_map(|index| self.entry(index));
+        entries.filter(move |entry| is_selected(entry)).map(|entry| self.share(entry_name(entry)))
+    }
+
     pub(crate) fn clear_entries(&mut self) {
         self.kind = None;
+        self.hidden = Totals::default();
         self.data = Bytes::new();
         self.order = Bytes::new();
         self.offsets = Bytes::new();
@@ -639,10 +732,10 @@ impl<'a> Cursor<'a> {
     }
 }
 
-/// Removes the order from the end of `data`, which is a state of `entries` entries without its offsets.
+/// Removes the order from the end of `data`, which is a state without its offsets that has `entries` entries that are not hidden.
 fn parse_order<'a>(data: &mut &'a [u8], form: u8, entries: usize) -> Option<(Form, &'a [u8])> {
     match form {
-        FORM_BASE if entries > 0 => Some((Form::Base, take_last(data, entries, OFFSET_BYTES)?)),
+        FORM_BASE | FORM_BASE_WITH_HIDDEN => Some((Form::Base, take_last(data, entries, OFFSET_BYTES)?)),
         FORM_EXCERPT => {
             let totals = Totals::parse(take_last(data, 1, TOTALS_BYTES)?)?;
             Some((Form::Excerpt(totals), take_last(data, entries, OFFSET_BYTES)?))
@@ -676,14 +769,14 @@ pub(crate) fn ordered_from(whole: Content, min_bytes: usize) -> Content {
     let Some(state) = is_large.then(|| EncodedState::from_content(&whole)).flatten() else { return whole };
     debug_assert_eq!(state.form, Form::Whole);
     let mut slots: Vec<_> =
-        state.scores().flatten().zip(0..).map(|(score, index)| Slot { score, index }).collect();
+        state.scores().zip(0..).filter_map(|(score, index)| Some(Slot { score: score?, index })).collect();
     slots.sort_unstable();
     let (entries, offsets) = whole.as_bytes().split_at(CONTENT_PREFIX_BYTES + state.data.len());
     let mut out = Vec::with_capacity(whole.as_bytes().len() + slots.len() * OFFSET_BYTES);
     out.extend_from_slice(entries);
     out.extend(slots.iter().flat_map(|slot| slot.index.to_le_bytes()));
     out.extend_from_slice(offsets);
-    into_content(out, FORM_BASE)
+    into_content(out, if state.hidden.length > 0 { FORM_BASE_WITH_HIDDEN } else { FORM_BASE })
 }
 
 fn into_content(mut encoded: Vec<u8>, form: u8) -> Content {
@@ -697,6 +790,28 @@ pub(crate) fn live_bytes(content: &Content) -> usize {
     let is_layer = content.is_crdt() && content.as_body().first() != Some(&FORM_WHOLE);
     let layer = is_layer.then(|| EncodedState::from_content(content)).flatten();
     layer.map_or(content.as_body().len(), |layer| layer.live_bytes())
+}
+
+/// Returns the size of the hidden entries of a whole state or base, in bytes.
+pub(crate) fn hidden_bytes(content: &Content) -> usize {
+    let has_hidden = content.is_crdt()
+        && matches!(content.as_body().first(), Some(&(FORM_WHOLE_WITH_HIDDEN | FORM_BASE_WITH_HIDDEN)));
+    has_hidden
+        .then(|| EncodedState::from_content(content))
+        .flatten()
+        .map_or(0, |state| state.hidden.bytes as usize)
+}
+
+/// Returns `true` if an encoded entry has data, and not only hidden counts or marks.
+#[inline]
+pub(crate) fn is_member(entry: &[u8]) -> bool {
+    first_section(entry) == Some(Section::Data)
+}
+
+#[inline]
+fn first_section(mut entry: &[u8]) -> Option<Section> {
+    get_bytes(&mut entry)?;
+    entry.first().copied().map(Section::of)
 }
 
 /// Returns the name of an encoded entry.
@@ -755,21 +870,49 @@ struct RawElement<'a> {
 enum RawValue<'a> {
     String(&'a [u8]),
     Extended(Union, &'a [u8]),
-    Count { unit: Unit, writer: usize, generation: u64, total: i128 },
+    Count(Unit, RawCount<i128>),
     Field(&'a [u8]),
     Member,
     Mark,
     Score { score: Score, if_greater: Option<bool> },
-    ScoreCount { writer: usize, generation: u64, total: ScoreSum },
+    ScoreCount(RawCount<ScoreSum>),
     CounterReset(u64),
     Deadline { expires_at: u64, since: u64 },
+}
+
+#[derive(Clone, Copy)]
+struct RawCount<T> {
+    writer: usize,
+    generation: u64,
+    total: T,
+    taken: Option<Taken<T>>,
+}
+
+impl<T: Amount> RawCount<T> {
+    #[inline]
+    fn parse(input: &mut &[u8], tag: u8, get_amount: impl Fn(&mut &[u8]) -> Option<T>) -> Option<Self> {
+        let (writer, generation, total) = (get_varint(input)?, get_varint(input)?, get_amount(input)?);
+        let is_hidden = tag & TAG_IS_HIDDEN != 0;
+        if tag & TAG_HAS_TAKEN == 0 {
+            return (!is_hidden).then_some(Self { writer, generation, total, taken: None });
+        }
+        let (observed, removed_at) = (Timestamp(get_u64(input)?), Timestamp(get_u64(input)?));
+        let amount = if is_hidden { total } else { get_amount(input).filter(|amount| *amount != total)? };
+        Some(Self { writer, generation, total, taken: Some(Taken { amount, observed, removed_at }) })
+    }
+
+    fn resolve(self, writer: Actor) -> Count<T> {
+        Count { writer, generation: self.generation, total: self.total, taken: self.taken.map(Box::new) }
+    }
 }
 
 impl<'a> RawElement<'a> {
     /// Returns the indexes of the writer that created the element, and of the writer that may update it.
     const fn writers(&self) -> [usize; 2] {
         match self.value {
-            RawValue::Count { writer, .. } | RawValue::ScoreCount { writer, .. } => [self.writer, writer],
+            RawValue::Count(_, RawCount { writer, .. }) | RawValue::ScoreCount(RawCount { writer, .. }) => {
+                [self.writer, writer]
+            }
             _ => [self.writer; 2],
         }
     }
@@ -784,14 +927,6 @@ impl<'a> RawElement<'a> {
             TAG_STRING => RawValue::String(get_bytes(input)?),
             TAG_BITMAP => RawValue::Extended(Union::Bitmap, get_bytes(input)?),
             TAG_HYPERLOGLOG => RawValue::Extended(Union::HyperLogLog, get_bytes(input)?),
-            tag @ (TAG_COUNT | TAG_FRACTION_COUNT) => {
-                let unit = if tag == TAG_COUNT { Unit::One } else { Unit::Fraction };
-                let writer = get_varint(input)?;
-                let generation = get_varint(input)?;
-                let zigzag: u128 = get_varint(input)?;
-                let total = (zigzag >> 1).cast_signed() ^ -(zigzag & 1).cast_signed();
-                RawValue::Count { unit, writer, generation, total }
-            }
             TAG_FIELD => RawValue::Field(get_bytes(input)?),
             TAG_MEMBER => RawValue::Member,
             TAG_MARK => RawValue::Mark,
@@ -804,14 +939,16 @@ impl<'a> RawElement<'a> {
                 };
                 RawValue::Score { score: Score::new(get_f64(input)?)?, if_greater }
             }
-            TAG_SCORE_COUNT => RawValue::ScoreCount {
-                writer: get_varint(input)?,
-                generation: get_varint(input)?,
-                total: ScoreSum { rounded: get_f64(input)?, error: get_f64(input)? },
-            },
             TAG_COUNTER_RESET => RawValue::CounterReset(get_u64(input)?),
             TAG_DEADLINE => RawValue::Deadline { expires_at: get_u64(input)?, since: get_u64(input)? },
-            _ => return None,
+            _ => match tag & !TAG_FLAGS {
+                TAG_COUNT => RawValue::Count(Unit::One, RawCount::parse(input, tag, get_integer)?),
+                TAG_FRACTION_COUNT => {
+                    RawValue::Count(Unit::Fraction, RawCount::parse(input, tag, get_integer)?)
+                }
+                TAG_SCORE_COUNT => RawValue::ScoreCount(RawCount::parse(input, tag, get_score_sum)?),
+                _ => return None,
+            },
         };
         Some(Self { writer, timestamp, anchor, value })
     }
@@ -823,23 +960,24 @@ pub(crate) struct Encoder<'a> {
     omits_writers: bool,
     out: Vec<u8>,
     offsets: Vec<u8>,
+    hidden: Totals,
 }
 
 impl<'a> Encoder<'a> {
     /// Starts a state of about `capacity` bytes. `writers` must include every actor that an element refers
     /// to.
     pub(crate) fn new(
-        cleared_before: WriteOrigin,
+        horizon: Horizon,
         writers: &'a [Writer],
         key_elements: &[Element],
         capacity: usize,
     ) -> Self {
-        Self::listing(cleared_before, writers, None, key_elements, capacity)
+        Self::listing(horizon, writers, None, key_elements, capacity)
     }
 
     /// Starts a state as [`Self::new`] does. If `listed` has ascending indexes, it must be a patch, and omits the other writers.
     pub(crate) fn listing(
-        cleared_before: WriteOrigin,
+        horizon: Horizon,
         writers: &'a [Writer],
         listed: Option<&[usize]>,
         key_elements: &[Element],
@@ -849,7 +987,7 @@ impl<'a> Encoder<'a> {
         let mut out = Vec::with_capacity(capacity);
         // `finish` fills in the form and the kind.
         out.put_bytes(0, CONTENT_PREFIX_BYTES + 2);
-        put_origin(&mut out, cleared_before);
+        put_origin(&mut out, horizon.deleted);
         let count = listed.map_or(writers.len(), <[_]>::len);
         out.put_u32_le(count as u32);
         for writer in (0..count).map(|at| &writers[listed.map_or(at, |listed| listed[at])]) {
@@ -861,7 +999,14 @@ impl<'a> Encoder<'a> {
             out.put_u32_le(writers.len() as u32);
             out.extend(listed.iter().flat_map(|index| (*index as u32).to_le_bytes()));
         }
-        let mut encoder = Self { writers, omits_writers: listed.is_some(), out, offsets: Vec::new() };
+        put_horizon(&mut out, horizon);
+        let mut encoder = Self {
+            writers,
+            omits_writers: listed.is_some(),
+            out,
+            offsets: Vec::new(),
+            hidden: Totals::default(),
+        };
         for element in key_elements {
             encoder.put_element(element);
         }
@@ -872,6 +1017,7 @@ impl<'a> Encoder<'a> {
     pub(crate) fn copy_entry(&mut self, entry: &[u8]) {
         self.start_entry();
         self.out.extend_from_slice(entry);
+        self.hidden.count_if_hidden(entry);
     }
 
     /// Appends a non-empty range of the entries of `state`, whose writer indexes must be valid for this state.
@@ -885,6 +1031,11 @@ impl<'a> Encoder<'a> {
             *offset = u32::from_le_bytes(*offset).wrapping_add(shift).to_le_bytes();
         }
         self.out.extend_from_slice(&state.data[start..end]);
+        if state.hidden.length > 0 {
+            for entry in range.filter_map(|index| state.entry(index)) {
+                self.hidden.count_if_hidden(entry);
+            }
+        }
     }
 
     /// Appends an entry, which must have at least one element, and returns its encoding.
@@ -892,9 +1043,13 @@ impl<'a> Encoder<'a> {
         self.start_entry();
         let start = self.out.len();
         put_bytes(&mut self.out, name);
-        for element in elements {
+        for element in elements.iter().filter(|element| element.is_data()) {
             self.put_element(element);
         }
+        for element in elements.iter().filter(|element| !element.is_data()) {
+            self.put_element(element);
+        }
+        self.hidden.count_if_hidden(&self.out[start..]);
         &self.out[start..]
     }
 
@@ -914,13 +1069,13 @@ impl<'a> Encoder<'a> {
             ElementValue::String(_) => TAG_STRING,
             ElementValue::Extended(Union::Bitmap, _) => TAG_BITMAP,
             ElementValue::Extended(Union::HyperLogLog, _) => TAG_HYPERLOGLOG,
-            ElementValue::Count(Unit::One, _) => TAG_COUNT,
-            ElementValue::Count(Unit::Fraction, _) => TAG_FRACTION_COUNT,
+            ElementValue::Count(Unit::One, count) => TAG_COUNT | count_flags(count),
+            ElementValue::Count(Unit::Fraction, count) => TAG_FRACTION_COUNT | count_flags(count),
             ElementValue::Field(_) => TAG_FIELD,
             ElementValue::Member => TAG_MEMBER,
             ElementValue::Mark => TAG_MARK,
             ElementValue::Score { .. } => TAG_SCORE,
-            ElementValue::ScoreCount(_) => TAG_SCORE_COUNT,
+            ElementValue::ScoreCount(count) => TAG_SCORE_COUNT | count_flags(count),
             ElementValue::CounterReset(_) => TAG_COUNTER_RESET,
             ElementValue::Deadline { .. } => TAG_DEADLINE,
         };
@@ -934,23 +1089,14 @@ impl<'a> Encoder<'a> {
             ElementValue::String(content) | ElementValue::Extended(_, content) => {
                 put_bytes(out, content.as_bytes());
             }
-            ElementValue::Count(_, Count { writer, generation, total }) => {
-                put_varint(out, index(*writer));
-                put_varint(out, (*generation).into());
-                put_varint(out, (total << 1 ^ total >> 127).cast_unsigned());
-            }
+            ElementValue::Count(_, count) => put_count(out, index(count.writer), count, put_integer),
             ElementValue::Field(bytes) => put_bytes(out, bytes),
             ElementValue::Member | ElementValue::Mark => {}
             ElementValue::Score { score, if_greater } => {
                 out.put_u8(if_greater.map_or(0, |greater| if greater { 1 } else { 2 }));
                 out.put_f64_le(score.get());
             }
-            ElementValue::ScoreCount(Count { writer, generation, total }) => {
-                put_varint(out, index(*writer));
-                put_varint(out, (*generation).into());
-                out.put_f64_le(total.rounded);
-                out.put_f64_le(total.error);
-            }
+            ElementValue::ScoreCount(count) => put_count(out, index(count.writer), count, put_score_sum),
             ElementValue::CounterReset(expires_at) => out.put_u64_le(*expires_at),
             ElementValue::Deadline { expires_at, since } => {
                 out.put_u64_le(*expires_at);
@@ -960,9 +1106,13 @@ impl<'a> Encoder<'a> {
     }
 
     /// Completes a whole state whose entries, if it has any, are of type `kind`.
-    pub(crate) fn finish(self, kind: Kind) -> Content {
+    pub(crate) fn finish(mut self, kind: Kind) -> Content {
         let kind = if self.offsets.is_empty() { Kind::String } else { kind };
-        into_content(self.end(kind), FORM_WHOLE)
+        if self.hidden.length == 0 {
+            return into_content(self.end(kind), FORM_WHOLE);
+        }
+        self.hidden.put(&mut self.out);
+        into_content(self.end(kind), FORM_WHOLE_WITH_HIDDEN)
     }
 
     /// Completes a patch. The slots of its two orders need not be sorted.
@@ -1042,6 +1192,73 @@ fn put_origin(out: &mut Vec<u8>, origin: WriteOrigin) {
 }
 
 #[inline]
+fn get_horizon(input: &mut &[u8], deleted: WriteOrigin) -> Option<Horizon> {
+    let mut horizon = Horizon::at(deleted);
+    if let Some(rest) = input.strip_prefix(&[TAG_OVERWRITTEN]) {
+        *input = rest;
+        horizon.overwritten = get_origin(input).filter(|overwritten| *overwritten < deleted)?;
+    }
+    if let Some(rest) = input.strip_prefix(&[TAG_EXPIRED]) {
+        *input = rest;
+        horizon.expire_at(get_u64(input).filter(|millis| *millis <= limits::MAX_EXPIRY_MS)?);
+    }
+    Some(horizon)
+}
+
+/// Writes the parts of `horizon` other than the position of its delete.
+fn put_horizon(out: &mut Vec<u8>, horizon: Horizon) {
+    if horizon.overwritten != horizon.deleted {
+        out.put_u8(TAG_OVERWRITTEN);
+        put_origin(out, horizon.overwritten);
+    }
+    if horizon.expired_at > 0 {
+        out.put_u8(TAG_EXPIRED);
+        out.put_u64_le(horizon.expired_at);
+    }
+}
+
+fn count_flags<T: Amount>(count: &Count<T>) -> u8 {
+    match (&count.taken, count.hidden_since()) {
+        (None, _) => 0,
+        (Some(_), None) => TAG_HAS_TAKEN,
+        (Some(_), Some(_)) => TAG_HAS_TAKEN | TAG_IS_HIDDEN,
+    }
+}
+
+fn put_count<T: Amount>(out: &mut Vec<u8>, writer: u128, count: &Count<T>, put_amount: fn(&mut Vec<u8>, T)) {
+    put_varint(out, writer);
+    put_varint(out, count.generation.into());
+    put_amount(out, count.total);
+    if let Some(taken) = &count.taken {
+        out.put_u64_le(taken.observed.0);
+        out.put_u64_le(taken.removed_at.0);
+        if taken.amount != count.total {
+            put_amount(out, taken.amount);
+        }
+    }
+}
+
+#[inline]
+fn get_integer(input: &mut &[u8]) -> Option<i128> {
+    let zigzag: u128 = get_varint(input)?;
+    Some((zigzag >> 1).cast_signed() ^ -(zigzag & 1).cast_signed())
+}
+
+fn put_integer(out: &mut Vec<u8>, integer: i128) {
+    put_varint(out, (integer << 1 ^ integer >> 127).cast_unsigned());
+}
+
+#[inline]
+fn get_score_sum(input: &mut &[u8]) -> Option<ScoreSum> {
+    Some(ScoreSum { rounded: get_f64(input)?, error: get_f64(input)? })
+}
+
+fn put_score_sum(out: &mut Vec<u8>, sum: ScoreSum) {
+    out.put_f64_le(sum.rounded);
+    out.put_f64_le(sum.error);
+}
+
+#[inline]
 fn get_varint<T: TryFrom<u128> + From<u8>>(input: &mut &[u8]) -> Option<T> {
     let first = *input.split_off_first()?;
     if first < 0x80 {
@@ -1085,7 +1302,7 @@ mod tests {
     const WRITERS: [Writer; 1] = [Writer { actor: ORIGIN.actor, node: 1, observed: ORIGIN.timestamp }];
 
     fn encode(kind: Kind, names: &[&str], value: &ElementValue) -> Vec<u8> {
-        let mut encoder = Encoder::new(ORIGIN, &WRITERS, &[], 0);
+        let mut encoder = Encoder::new(Horizon::at(ORIGIN), &WRITERS, &[], 0);
         for name in names {
             encoder.put_entry(name.as_bytes(), &[Element::new(ORIGIN, value.clone())]);
         }
@@ -1141,7 +1358,7 @@ mod tests {
     #[test]
     fn unknown_tags_are_newer_and_misplaced_tags_are_malformed() {
         let key_elements = [Element::new(ORIGIN, ElementValue::CounterReset(NEVER))];
-        let string = Encoder::new(ORIGIN, &WRITERS, &key_elements, 0).finish(Kind::String);
+        let string = Encoder::new(Horizon::at(ORIGIN), &WRITERS, &key_elements, 0).finish(Kind::String);
         let set = encode(Kind::Set, &["a"], &ElementValue::Member);
         for (mut body, at) in [(string.as_body().to_vec(), 22 + WRITER_BYTES), (set, 22 + WRITER_BYTES + 2)] {
             assert!(is_valid(&body));
@@ -1160,7 +1377,7 @@ mod tests {
         let score = ElementValue::Score { score: Score::from(1), if_greater: Some(false) };
         let count = |rounded| {
             let total = ScoreSum { rounded, error: 0.0 };
-            ElementValue::ScoreCount(Count { writer: ORIGIN.actor, generation: 0, total })
+            ElementValue::ScoreCount(Count::new(ORIGIN.actor, total))
         };
         for value in [&score, &count(1.0)] {
             assert!(is_valid(&encode(Kind::SortedSet, &["a"], value)));
@@ -1180,7 +1397,7 @@ mod tests {
         for (listed, expected) in
             [(&[2][..], true), (&[0, 2], true), (&[0, 1], false), (&[2, 0], false), (&[2, 2], false)]
         {
-            let mut encoder = Encoder::listing(ORIGIN, &writers, Some(listed), &[], 0);
+            let mut encoder = Encoder::listing(Horizon::at(ORIGIN), &writers, Some(listed), &[], 0);
             encoder.put_entry(b"a", &[Element::new(ORIGIN, ElementValue::Mark)]);
             let patch = encoder.finish_patch(Kind::Set, NO_DOT, Totals::default(), Vec::new(), Vec::new());
             assert_eq!(is_valid(patch.as_body()), expected, "{listed:?}");
@@ -1190,8 +1407,10 @@ mod tests {
     #[test]
     fn extreme_totals_round_trip() {
         for total in [i128::MIN, -65, -1, 0, 64, i128::MAX] {
-            let count =
-                ElementValue::Count(Unit::One, Count { writer: ORIGIN.actor, generation: u64::MAX, total });
+            let count = ElementValue::Count(
+                Unit::One,
+                Count { generation: u64::MAX, ..Count::new(ORIGIN.actor, total) },
+            );
             let state = EncodedState::parse(&encode(Kind::Hash, &["a"], &count).into()).expect("valid state");
             assert_eq!(
                 state.elements(state.find(b"a").expect("entry exists")),

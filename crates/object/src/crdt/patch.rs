@@ -27,7 +27,7 @@
 //! One result differs from that of a whole version, which also discards the counts that a concurrent assignment hides in entries
 //! that the write does not change. With several bases, a patch leaves that to the next fold.
 
-use crate::crdt::layout::is_patch;
+use crate::crdt::layout::{EncodedState, Form, is_patch};
 use crate::{Object, Sibling, limits};
 
 /// The conditions under which a write creates a patch instead of a whole version, and absorbs earlier layers.
@@ -83,6 +83,20 @@ impl Object {
     #[must_use]
     pub fn has_patch(&self) -> bool {
         self.versions().values().any(Sibling::is_patch)
+    }
+
+    /// Returns `true` if the latest write has kept earlier versions, which other replicas probably have.
+    #[must_use]
+    pub fn has_kept_layers(&self) -> bool {
+        let states = || {
+            self.versions()
+                .values()
+                .filter_map(|sibling| EncodedState::from_content(sibling.content.as_ref()?))
+        };
+        self.has_patch()
+            || self.siblings().len() > 1
+                && states().any(|state| state.horizon.expired_at > 0)
+                && states().any(|state| state.form == Form::Base)
     }
 
     /// Returns `true` if there are versions, and all of them are patches.

@@ -7,7 +7,8 @@ use gramme_base::planted;
 use gramme_vclock::{Context, Dot, VersionSet};
 
 use crate::crdt::element::{Kind, NEVER};
-use crate::crdt::layout::{EncodedState, is_collection, live_bytes};
+use crate::crdt::horizon::Horizon;
+use crate::crdt::layout::{EncodedState, hidden_bytes, is_collection, live_bytes};
 use crate::crdt::state::CrdtState;
 use crate::{Content, Key, Object, Sibling, VisibleObject};
 
@@ -47,6 +48,13 @@ impl Object {
             return only.content.as_ref().filter(|content| is_collection(content)).map_or(0, live_bytes);
         }
         self.max_of_top_layers(EncodedState::live_bytes).unwrap_or(0)
+    }
+
+    /// Returns [`Self::collection_bytes`] plus the size of the removed entries that a whole version would also have to copy.
+    #[must_use]
+    pub fn whole_version_bytes(&self) -> usize {
+        let contents = self.siblings().iter().filter_map(|(_, sibling)| sibling.content.as_ref());
+        self.collection_bytes() + contents.map(hidden_bytes).max().unwrap_or(0)
     }
 
     /// Returns the number of members of a collection, in the way of [`Self::collection_bytes`], or `None` for other values.
@@ -195,11 +203,10 @@ impl Object {
         }
         let mut remaining = self.siblings().to_vec();
         if remaining.len() > 1
-            && let Some(cleared_before) = self.crdt_versions().map(|version| version.cleared_before).max()
+            && let Some(horizon) = Horizon::merge(&Vec::from_iter(self.crdt_versions()))
         {
-            remaining.retain(|(dot, sibling)| {
-                EncodedState::from_sibling(*dot, sibling).has_writes_from(cleared_before)
-            });
+            let end = if horizon.expired_at <= stable_before { horizon.all() } else { horizon.overwritten };
+            remaining.retain(|(dot, sibling)| EncodedState::from_sibling(*dot, sibling).has_writes_from(end));
         }
         let kept = if remaining.len() > 1 { self.siblings().to_vec() } else { remaining };
         Self::from_versions(VersionSet::from_parts(Context::new(), kept))

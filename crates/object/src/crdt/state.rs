@@ -6,7 +6,7 @@
 //! the store can replicate, replace or collect it without inspecting it.
 //!
 //! The merge is that of an observed-remove set without tombstones (Bieniusa et al., 2012), with timestamps in
-//! place of counters. `cleared_before` is an extension: it lets a delete remove writes that it has not
+//! place of counters. The [`Horizon`] is an extension: it lets a delete remove writes that it has not
 //! observed, as a logout requires.
 //!
 //! The merge is lazy. [`CrdtState`] keeps the versions [encoded](crate::crdt::layout), merges a field or
@@ -17,23 +17,29 @@
 mod chain;
 pub(crate) mod floor;
 mod hidden;
+pub(crate) mod removal;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use bytes::Bytes;
-use gramme_base::planted;
+use gramme_base::{ClusterVersion, planted};
 use gramme_vclock::{Actor, Dot};
 
 use crate::crdt::element::{self, EVERY_ACTOR, Element, ElementValue, Kind, NEVER, WriteOrigin, Writer};
-use crate::crdt::layout::{self, Cursor, EncodedState, Encoder, entry_name, without_marks, writer_indexes};
+use crate::crdt::horizon::Horizon;
+use crate::crdt::layout::{
+    self, Cursor, EncodedState, Encoder, Form, entry_name, without_marks, writer_indexes,
+};
 use crate::{Collection, Content, PatchPolicy, Sibling, SortedSet, Timestamp, ValueView, limits};
+
+/// The number of expired layers beyond which a write drops them.
+const MAX_EXPIRED_LAYERS: usize = 32;
 
 /// The merged state of a CRDT key, with the changes of the current write.
 #[derive(Clone, Debug)]
 pub(crate) struct CrdtState {
-    /// All writes that precede this one are deleted, including those that this replica has not observed.
-    cleared_before: WriteOrigin,
+    horizon: Horizon,
     writers: Vec<Writer>,
     /// The elements of the key itself: its string, counts and deadline.
     key_elements: Vec<Element>,
@@ -44,11 +50,25 @@ pub(crate) struct CrdtState {
     versions: Vec<EncodedState>,
     /// The number of versions that were merged, including those that a later delete or `SET` has cleared.
     merged_versions: usize,
+    /// The dot and size of each layer that only the expiry has deleted.
+    expired_layers: Vec<(Dot, usize)>,
     /// The indexes of the versions that formed the chain when they were merged.
     chain: Range<usize>,
-    /// The entries that override those of `versions`. A removed entry has no elements.
+    /// The entries that override those of `versions`. A removed entry has no elements, or only hidden counts.
     changes: BTreeMap<Bytes, Vec<Element>>,
     view: Option<Box<chain::View>>,
+}
+
+/// The constraints on the encoding of a new version.
+#[derive(Clone, Copy)]
+pub(crate) struct VersionFormat {
+    pub(crate) cluster_version: ClusterVersion,
+    /// The conditions for a patch, or `None` if the version must be whole.
+    pub(crate) patches: Option<PatchPolicy>,
+    /// The size beyond which a whole version has no room for hidden entries, in bytes.
+    pub(crate) max_bytes: usize,
+    /// The time up to which all writes have arrived, in Unix milliseconds.
+    pub(crate) stable_before_ms: u64,
 }
 
 /// The version that a write creates. The default is a tombstone.
@@ -56,7 +76,7 @@ pub(crate) struct CrdtState {
 pub(crate) struct NewState {
     pub(crate) content: Option<Content>,
     pub(crate) expires_at_ms: Option<u64>,
-    /// The merged versions that remain, because the content is a patch.
+    /// The merged versions that remain, because the content is a patch or their expiry may be revoked.
     pub(crate) kept: Vec<Dot>,
 }
 
@@ -98,12 +118,13 @@ impl CrdtState {
     /// Creates an empty state in which all writes that precede `origin` are deleted.
     pub(crate) const fn cleared(origin: WriteOrigin) -> Self {
         Self {
-            cleared_before: origin,
+            horizon: Horizon::at(origin),
             writers: Vec::new(),
             key_elements: Vec::new(),
             entry_kind: Kind::Hash,
             versions: Vec::new(),
             merged_versions: 0,
+            expired_layers: Vec::new(),
             chain: 0..0,
             changes: BTreeMap::new(),
             view: None,
@@ -116,9 +137,10 @@ impl CrdtState {
     ///
     /// The time does not depend on the number of entries, unless the versions differ in data type.
     pub(crate) fn merge(mut versions: Vec<EncodedState>) -> Option<Self> {
-        let mut state = Self::cleared(versions.iter().map(|version| version.cleared_before).max()?);
-        state.merged_versions = versions.len();
-        versions.retain(|version| version.has_writes_from(state.cleared_before));
+        let horizon = Horizon::merge(&versions)?;
+        let mut state = Self { horizon, merged_versions: versions.len(), ..Self::cleared(horizon.deleted) };
+        versions.retain(|version| version.has_writes_from(horizon.overwritten));
+        state.expired_layers = remove_expired(&mut versions, horizon.expiry());
         // All nodes must choose the same order of writers, or their encoded entries would keep differing.
         versions.sort_by(|one, other| {
             if one.is_patch() != other.is_patch() {
@@ -160,35 +182,27 @@ impl CrdtState {
             self.versions.iter().filter_map(|version| Some((version, select(version)?))).collect();
         let mut merged: Vec<Element> = Vec::new();
         for element in
-            selected.iter().flat_map(|(_, elements)| elements).filter(|element| !self.is_cleared(element))
+            selected.iter().flat_map(|(_, elements)| elements).filter(|element| !self.horizon.clears(element))
         {
             let copies = selected.iter().map(|(version, elements)| {
-                (version, elements.iter().find(|other| other.is_copy_of(element)))
+                (version, elements, elements.iter().find(|other| other.is_copy_of(element)))
             });
-            let is_removed =
-                copies.clone().any(|(version, copy)| copy.is_none() && version.has_observed(element.origin));
-            if is_removed && !planted!(CrdtKeepRemoved)
-                || merged.iter().any(|other| other.is_copy_of(element))
-            {
+            let is_removed = copies.clone().any(|(version, _, copy)| copy.is_none() && version.has_removed(element));
+            if is_removed && !planted!(CrdtKeepRemoved) || merged.iter().any(|other| other.is_copy_of(element)) {
                 continue;
             }
-            let latest =
-                copies.filter_map(|(version, copy)| Some((version, copy?))).max_by_key(|(version, copy)| {
-                    copy.count_owner()
-                        .map(|(writer, generation)| (generation, version.observed(writer), writer))
-                });
-            merged.extend(latest.map(|(_, copy)| copy.clone()));
+            let copies = copies.filter_map(|(version, elements, copy)| Some((version, elements, copy?)));
+            let latest = copies.clone().max_by_key(|(version, _, copy)| {
+                copy.count_owner().map(|(writer, generation)| (generation, version.observed(writer), writer))
+            });
+            let Some((_, latest_elements, latest)) = latest else { continue };
+            let mut element = latest.clone();
+            for (_, elements, copy) in copies {
+                element.merge_taken(copy, self.absorbed_counts(copy, elements, latest, latest_elements));
+            }
+            merged.push(element);
         }
         merged
-    }
-
-    fn is_cleared(&self, element: &Element) -> bool {
-        // If one node lets the key expire while another has extended it, the later deadline must still end
-        // what the other node writes afterward.
-        let WriteOrigin { timestamp, actor } = self.cleared_before;
-        let is_extension = matches!(element.value, ElementValue::Deadline { expires_at, .. }
-            if actor == Actor(0) && timestamp.millis() < expires_at && expires_at != NEVER);
-        element.anchor < self.cleared_before && !is_extension && !planted!(CrdtDeleteObservedOnly)
     }
 
     /// Expires the key at each deadline that had passed before a concurrent deadline was set.
@@ -225,20 +239,23 @@ impl CrdtState {
                 other.clear_entries();
             }
         };
-        let strings = self.key_elements.iter().filter(|element| !element.is_deadline() && !self.is_drained());
+        let strings = self.key_elements.iter().filter(|element| element.is_data() && !self.is_drained());
         // A reset is as old as the value that it has removed, unless a collection has already replaced that value.
         let age = |element: &Element| {
             let has_replaced =
                 |version: &EncodedState| version.kind.is_some() && version.has_observed(element.anchor);
             if self.versions.iter().any(has_replaced) { element.oldest_write() } else { element.anchor }
         };
-        let mut oldest = strings.map(|element| (age(element), Kind::String)).min();
+        // A count that has survived a delete must not displace what the deleting node has written since.
+        let rank = |origin: WriteOrigin, kind| (origin < self.horizon.deleted, origin, kind);
+        let mut oldest = strings.map(|element| rank(age(element), Kind::String)).min();
         for kind in kinds {
             let mut candidate = self.clone();
             keep_entries(&mut candidate, kind);
-            oldest = oldest.into_iter().chain(candidate.entry_origins().map(|origin| (origin, kind))).min();
+            oldest =
+                oldest.into_iter().chain(candidate.entry_origins().map(|origin| rank(origin, kind))).min();
         }
-        let kind = oldest.map_or(Kind::String, |(_, kind)| kind);
+        let kind = oldest.map_or(Kind::String, |(.., kind)| kind);
         keep_entries(self, kind);
         if kind != Kind::String {
             self.entry_kind = kind;
@@ -252,12 +269,12 @@ impl CrdtState {
         if planted!(CrdtExpireObservedOnly) {
             self.decode_all();
         } else {
-            self.cleared_before = self.cleared_before.max(end);
+            self.horizon.expire_at(millis);
         }
         for elements in self.changes.values_mut().chain([&mut self.key_elements]) {
             elements.retain(|element| element.anchor >= end);
         }
-        self.versions.retain(|version| version.has_writes_from(end));
+        self.expired_layers.extend(remove_expired(&mut self.versions, end));
         self.view = None;
     }
 
@@ -275,9 +292,14 @@ impl CrdtState {
 
     // Reading.
 
-    /// Returns the elements of a hash field or set member, or those of the key if `name` is `None`.
+    /// Returns the elements of a hash field or set member, or those of the key if `name` is `None`, without hidden counts.
     pub(crate) fn elements(&self, name: Option<&[u8]>) -> Vec<Element> {
-        let Some(name) = name else { return self.key_elements.clone() };
+        let mut elements = name.map_or_else(|| self.key_elements.clone(), |name| self.stored_elements(name));
+        elements.retain(|element| !element.is_hidden());
+        elements
+    }
+
+    fn stored_elements(&self, name: &[u8]) -> Vec<Element> {
         self.changes.get(name).cloned().unwrap_or_else(|| {
             let mut elements = self.merge_entry(name);
             elements.retain(|element| !element.is_mark());
@@ -308,7 +330,7 @@ impl CrdtState {
         version.writers.iter().zip(&self.writers).position(|(theirs, ours)| theirs.actor != ours.actor)
     }
 
-    /// Returns the hash fields or set members in ascending order of name.
+    /// Returns the hash fields or set members in ascending order of name, including the hidden ones.
     ///
     /// If `may_copy` is set, the entries that need no merging are returned without decoding them.
     fn entries(&self, may_copy: bool) -> impl Iterator<Item = Entry<'_>> {
@@ -351,7 +373,7 @@ impl CrdtState {
                 }
                 let entry = match (changed.next_if_eq(&name), patched) {
                     (None, Some(entry)) => without_marks(entry).map(Entry::Encoded),
-                    _ => Some(self.elements(Some(name)))
+                    _ => Some(self.stored_elements(name))
                         .filter(|elements| !elements.is_empty())
                         .map(|elements| Entry::Decoded(name, elements)),
                 };
@@ -372,18 +394,20 @@ impl CrdtState {
     /// Returns `true` if there is a whole version, and every version has a data type and has applied the latest
     /// delete.
     fn can_copy_entries(&self) -> bool {
-        let is_current =
-            |version: &EncodedState| version.kind.is_some() && version.cleared_before == self.cleared_before;
+        let is_current = |version: &EncodedState| version.kind.is_some() && version.horizon == self.horizon;
         !self.bases().is_empty() && self.versions.iter().all(is_current)
     }
 
-    /// Returns the origins of the elements of all entries. Takes O(n log n) time for n entries.
+    /// Returns the origins of the data of all entries. Takes O(n log n) time for n entries.
     fn entry_origins(&self) -> impl Iterator<Item = WriteOrigin> {
-        self.decoded_entries().flat_map(|(_, elements)| elements).map(|element| element.origin)
+        self.decoded_entries()
+            .flat_map(|(_, elements)| elements)
+            .filter(Element::is_data)
+            .map(|element| element.origin)
     }
 
     fn has_string_elements(&self) -> bool {
-        !self.key_elements.iter().all(Element::is_deadline)
+        element::is_present(&self.key_elements)
     }
 
     /// Returns `true` if the key is a counter that was deleted by subtracting its value.
@@ -429,7 +453,7 @@ impl CrdtState {
 
     /// Returns the time at which all data has expired, in Unix milliseconds, or 0 if there is no data.
     pub(crate) fn fully_expires_at(&self) -> Option<u64> {
-        let strings = self.key_elements.iter().filter(|element| !element.is_deadline());
+        let strings = self.key_elements.iter().filter(|element| element.is_data());
         let newest_string = strings.map(Element::oldest_write).max();
         if newest_string.is_none() && !self.has_entries() {
             return Some(0);
@@ -445,7 +469,7 @@ impl CrdtState {
 
     /// Returns the length of the key's string, or of the name and the value of each entry.
     pub(crate) fn data_lengths(&self) -> impl Iterator<Item = usize> {
-        let entries = self.decoded_entries().filter(|(_, elements)| !elements.is_empty());
+        let entries = self.decoded_entries().filter(|(_, elements)| element::is_present(elements));
         let entries =
             entries.flat_map(|(name, elements)| [name.len(), element::field_value(&elements).len()]);
         entries.chain(self.string().map(|string| string.as_bytes().len()))
@@ -480,6 +504,10 @@ impl CrdtState {
         self.versions.iter().map(EncodedState::size).sum()
     }
 
+    pub(crate) const fn horizon(&self) -> Horizon {
+        self.horizon
+    }
+
     pub(crate) fn writers(&self) -> &[Writer] {
         &self.writers
     }
@@ -494,16 +522,24 @@ impl CrdtState {
     /// Returns the elements of a hash field or set member for modification. The key must be absent or of type
     /// `kind`.
     pub(crate) fn entry_mut(&mut self, kind: Kind, name: &Bytes) -> &mut Vec<Element> {
-        // A drained counter reads as absent, but still has elements.
+        // An absent key can still have the counts of another type.
         self.key_elements.retain(Element::is_deadline);
         if std::mem::replace(&mut self.entry_kind, kind) != kind {
-            self.view = None;
+            self.drop_entries();
         }
         if let Some(view) = &mut self.view {
             view.stale.insert(name.clone());
         }
-        let elements = self.elements(Some(name));
+        let elements = self.stored_elements(name);
         self.changes.entry(name.clone()).or_insert(elements)
+    }
+
+    /// Returns the elements of an entry of type `kind`, or those of the key if `name` is `None`.
+    pub(crate) fn elements_mut(&mut self, kind: Kind, name: Option<&Bytes>) -> &mut Vec<Element> {
+        match name {
+            Some(name) => self.entry_mut(kind, name),
+            None => &mut self.key_elements,
+        }
     }
 
     /// Sets the key's expiry time in Unix milliseconds, replacing all observed deadlines.
@@ -515,6 +551,12 @@ impl CrdtState {
             anchor,
             value: ElementValue::Deadline { expires_at, since },
         });
+    }
+
+    fn drop_entries(&mut self) {
+        self.versions.clear();
+        self.changes.clear();
+        self.view = None;
     }
 
     /// Moves all entries into `changes`. Takes O(n log n) time for n entries.
@@ -543,11 +585,11 @@ impl CrdtState {
     ///
     /// Later timestamps exist only after a clock was set back, and their elements would survive every delete.
     pub(crate) fn clamp_timestamps(&mut self, to: Timestamp) {
-        if self.cleared_before.timestamp < to && self.writers.iter().all(|writer| writer.observed <= to) {
+        if self.horizon.values().timestamp < to && self.writers.iter().all(|writer| writer.observed <= to) {
             return;
         }
         self.decode_all();
-        self.cleared_before = self.cleared_before.min(WriteOrigin::first_at(to.prev()));
+        self.horizon.clamp_timestamps(to);
         // A floor at `to` would remove the elements of concurrent writes.
         self.writers.retain(|writer| writer.actor != EVERY_ACTOR || writer.observed < to);
         for writer in &mut self.writers {
@@ -564,8 +606,11 @@ impl CrdtState {
             };
             origin.timestamp = origin.timestamp.min(limit);
             anchor.timestamp = anchor.timestamp.min(limit);
-            if let ElementValue::Deadline { since, .. } = value {
-                *since = to.millis().min(*since);
+            match value {
+                ElementValue::Deadline { since, .. } => *since = to.millis().min(*since),
+                ElementValue::Count(_, count) => count.clamp_timestamps(to),
+                ElementValue::ScoreCount(count) => count.clamp_timestamps(to),
+                _ => {}
             }
         }
     }
@@ -576,10 +621,11 @@ impl CrdtState {
     ///
     /// The content is a plain value if possible. Otherwise it is the encoded state, or a patch if `patches` allows
     /// one, and expires at [`Self::fully_expires_at`].
-    pub(crate) fn into_version(mut self, writer: Writer, patches: Option<PatchPolicy>) -> NewState {
+    pub(crate) fn into_version(mut self, writer: Writer, format: VersionFormat) -> NewState {
+        let VersionFormat { cluster_version, patches, max_bytes, stable_before_ms } = format;
         let is_plain =
             |element: &Element| element.is_deadline() || matches!(element.value, ElementValue::String(_));
-        if self.cleared_before == last_write(&writer)
+        if self.horizon.overwritten == last_write(&writer)
             && self.writers.is_empty()
             && self.changes.values().all(Vec::is_empty)
             && self.key_elements.iter().all(is_plain)
@@ -588,18 +634,46 @@ impl CrdtState {
             return NewState { content: self.string(), expires_at_ms, kept: Vec::new() };
         }
         self.observe(writer);
+        if cluster_version < ClusterVersion::SECOND {
+            self.horizon = self.horizon.with_final_expiry();
+        }
+        // A new string replaces the hidden entries of a removed collection.
+        if self.has_string_elements() {
+            self.drop_entries();
+        }
         if !self.can_copy_entries() && !planted!(CrdtDeleteObservedOnly) {
-            let cleared_before = self.cleared_before;
-            self.remove_idle_writers(|writer| last_write(writer) < cleared_before);
+            let overwritten = self.horizon.overwritten;
+            self.remove_idle_writers(|writer| last_write(writer) < overwritten);
         }
         let patch = patches.and_then(|policy| self.encode_patch(last_write(&writer), policy));
         let min_base_bytes = patches.unwrap_or(PatchPolicy::DEFAULT).min_base_bytes;
-        let (content, kept) =
-            patch.unwrap_or_else(|| (layout::ordered_from(self.encode(), min_base_bytes), Vec::new()));
+        let (content, mut kept) = patch.unwrap_or_else(|| {
+            (layout::ordered_from(self.encode_whole(writer, max_bytes), min_base_bytes), Vec::new())
+        });
+        if let Some(policy) = patches.filter(|_| self.horizon.expired_at > stable_before_ms) {
+            let used = content.as_bytes().len()
+                + self
+                    .versions
+                    .iter()
+                    .filter(|version| kept.contains(&version.dot))
+                    .map(EncodedState::size)
+                    .sum::<usize>();
+            kept.extend(self.expired_layers_within(policy.max_total_bytes.saturating_sub(used)));
+        }
         // A large write runs on its own thread, but the step that stores its result does not.
         let is_large = content.as_bytes().len() >= min_base_bytes && layout::is_collection(&content);
         let content = if is_large { content.to_layer() } else { content };
         NewState { content: Some(content), expires_at_ms: self.fully_expires_at(), kept }
+    }
+
+    /// Returns the expired layers, if they fit into `max_bytes`. Another node may have extended the key with a patch, which has
+    /// none of their members.
+    fn expired_layers_within(&self, max_bytes: usize) -> impl Iterator<Item = Dot> {
+        let bytes: usize = self.expired_layers.iter().map(|(_, bytes)| bytes).sum();
+        let fits = bytes <= max_bytes
+            && self.expired_layers.len() <= MAX_EXPIRED_LAYERS
+            && !planted!(PatchDropExpiredBase);
+        self.expired_layers.iter().filter(move |_| fits).map(|(dot, _)| *dot)
     }
 
     /// Returns `true` if the state is a collection whose entries all expire together, if at all.
@@ -627,8 +701,14 @@ impl CrdtState {
 
     /// Starts an encoding of this state with about `entry_bytes` of entries.
     pub(crate) fn encoder(&self, entry_bytes: usize) -> Encoder<'_> {
-        Encoder::new(self.cleared_before, &self.writers, &self.key_elements, entry_bytes + 128)
+        Encoder::new(self.horizon, &self.writers, &self.key_elements, entry_bytes + 128)
     }
+}
+
+/// Removes the versions that have no write from `end` on. Returns the dot and size of each layer among them.
+fn remove_expired(versions: &mut Vec<EncodedState>, end: WriteOrigin) -> Vec<(Dot, usize)> {
+    let expired = versions.extract_if(.., |version| !version.has_writes_from(end));
+    expired.filter(|version| version.form != Form::Whole).map(|layer| (layer.dot, layer.size())).collect()
 }
 
 const fn last_write(writer: &Writer) -> WriteOrigin {

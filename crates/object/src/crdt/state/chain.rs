@@ -10,9 +10,9 @@ use bytes::Bytes;
 use gramme_base::planted;
 use gramme_vclock::{Actor, Dot};
 
-use super::{CrdtState, last_write};
+use super::{CrdtState, Entry, last_write};
 use crate::Content;
-use crate::crdt::element::{Element, ElementValue, WriteOrigin, Writer};
+use crate::crdt::element::{Element, ElementValue, WriteOrigin, Writer, is_present};
 use crate::crdt::layers::{self, Layers};
 use crate::crdt::layout::{self, EncodedState, Encoder, Form};
 use crate::crdt::patch::PatchPolicy;
@@ -124,14 +124,21 @@ impl CrdtState {
     pub(super) fn has_entries(&self) -> bool {
         if let Some(View { layers, stale, .. }) = self.view.as_deref() {
             return layers.len() > stale.len()
-                || stale.iter().any(|name| !self.changes[name].is_empty())
+                || stale.iter().any(|name| is_present(&self.changes[name]))
                 || layers.len() > stale.iter().filter_map(|name| layers.find(name)).count();
         }
         let top = self.only_chain().and_then(<[_]>::last);
         top.is_some_and(|top| top.totals().length as usize > self.unmerged_entries() + self.changes.len())
-            || self.changes.values().any(|elements| !elements.is_empty())
+            || self.changes.values().any(|elements| is_present(elements))
             || self.versions.first().is_some_and(EncodedState::is_excerpt)
-            || self.entries(true).next().is_some()
+            || self.entries(true).any(|entry| match entry {
+                Entry::Run(version, mut range) => {
+                    version.totals().length > 0
+                        && range.any(|index| version.entry(index).is_some_and(layout::is_member))
+                }
+                Entry::Encoded(entry) => layout::is_member(entry),
+                Entry::Decoded(_, elements) => is_present(&elements),
+            })
     }
 
     /// Limits the number of changes that the next command of `writer` has to visit.
@@ -187,8 +194,9 @@ impl CrdtState {
                 writers: self.writers.clone(),
                 entry_kind: self.entry_kind,
                 versions: std::mem::take(&mut view.layers.0),
-                changes: stale.iter().map(|name| (name.clone(), self.elements(Some(name)))).collect(),
-                ..Self::cleared(self.cleared_before)
+                changes: stale.iter().map(|name| (name.clone(), self.stored_elements(name))).collect(),
+                horizon: self.horizon,
+                ..Self::cleared(self.horizon.deleted)
             };
             *view = small.new_view();
             return;
@@ -196,7 +204,7 @@ impl CrdtState {
         // The marks of a private layer are never merged, so any writer will do.
         let origin = last_write(&self.writers[0]);
         let updates: BTreeMap<_, _> =
-            stale.iter().map(|name| (&name[..], with_mark(self.elements(Some(name)), origin))).collect();
+            stale.iter().map(|name| (&name[..], with_mark(self.stored_elements(name), origin))).collect();
         let mut bytes: usize = updates.iter().map(|(name, elements)| estimated_bytes(name, elements)).sum();
         let chain = &mut view.layers.0;
         let mut kept = chain.len();
@@ -301,13 +309,8 @@ impl CrdtState {
             let superseded = absorbed.iter().chain(loose.iter().copied());
             self.listed_writers(origin.actor, &chain[kept - 1], superseded, &updates)
         });
-        let encoder = Encoder::listing(
-            self.cleared_before,
-            &self.writers,
-            listed.as_deref(),
-            &self.key_elements,
-            bytes + 128,
-        );
+        let encoder =
+            Encoder::listing(self.horizon, &self.writers, listed.as_deref(), &self.key_elements, bytes + 128);
         let patch = layers::encode_patch(encoder, self.entry_kind, chain, kept, &updates);
         let is_superseded = |version: &EncodedState| {
             absorbed.iter().chain(loose.iter().copied()).any(|other| other.dot == version.dot)

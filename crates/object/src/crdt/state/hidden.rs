@@ -4,6 +4,7 @@
 //!
 //! - The loser of concurrent assignments to a field or score. A removal that has observed only the winner reveals it.
 //! - The mark in a patch, which can have the name of a removed field or member.
+//! - A [hidden count](crate::crdt::count), with the name of its field or member.
 
 use bytes::Bytes;
 use gramme_vclock::Dot;
@@ -21,13 +22,16 @@ impl Object {
         self.merged_crdt().is_some_and(|state| state.may_hide_data(now_ms))
     }
 
-    /// Returns `true` if the version `dot` of a CRDT key has a losing assignment or a patch's mark from up to `limit`.
+    /// Returns `true` if the version `dot` of a CRDT key has residue from up to `limit`.
     ///
     /// Takes O(n log n) time for n fields or members.
     #[must_use]
     pub fn has_residue(&self, dot: Dot, limit: Timestamp) -> bool {
         let state = self.single_version(dot).merged_crdt();
-        state.is_some_and(|state| state.marks().chain(state.losers()).any(|origin| origin.timestamp <= limit))
+        state.is_some_and(|state| {
+            let origins = state.marks().chain(state.losers());
+            origins.map(|origin| origin.timestamp).chain(state.removal_times()).any(|time| time <= limit)
+        })
     }
 }
 
@@ -39,6 +43,7 @@ impl CrdtState {
             || !self.patches().is_empty()
             || self.has_expired(now) && has_data()
             || self.losers().next().is_some()
+            || self.removal_times().any(|time| time.millis() <= now)
     }
 
     /// Removes the assignments that a concurrent one hides. No value changes.
@@ -63,7 +68,7 @@ impl CrdtState {
         elements.filter(Element::is_mark).map(|element| element.origin)
     }
 
-    fn assignable_entries(&self) -> impl Iterator<Item = (&[u8], Vec<Element>)> {
+    pub(super) fn assignable_entries(&self) -> impl Iterator<Item = (&[u8], Vec<Element>)> {
         (self.entry_kind != Kind::Set).then(|| self.decoded_entries()).into_iter().flatten()
     }
 }

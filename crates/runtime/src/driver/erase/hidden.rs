@@ -141,7 +141,7 @@ impl HiddenValues {
         // Like a restore, the write must also be accepted in a read-only bucket.
         let mut put = ClientPut { options, read_options, is_restore: true, ..ClientPut::new(key, None) };
         if self.cause == Cause::Merge {
-            put.change = WriteOp::Commands(vec![Command::Fold]);
+            put.change = WriteOp::Commands(vec![Command::Fold { removed_by_ms: self.now_ms }]);
             return requests::write(handle, put).await.map(drop);
         }
         let found = requests::read(handle, ClientGet::new(put.key.clone(), put.read_options.clone())).await?;
@@ -231,12 +231,12 @@ mod tests {
         hidden.follow(&copied);
         assert!(hidden.is_stored(), "a write before the fold has copied the loser");
 
-        let mut raced = write(&copied, 3, 12, Command::Fold);
+        let mut raced = write(&copied, 3, 12, Command::Fold { removed_by_ms: 0 });
         raced.merge(&write(&copied, 1, 13, set_field("other")));
         hidden.follow(&raced);
         assert!(hidden.is_stored(), "a write beside the fold has copied the loser");
 
-        let busy = contest(&write(&raced, 3, 14, Command::Fold), "later", 15);
+        let busy = contest(&write(&raced, 3, 14, Command::Fold { removed_by_ms: 0 }), "later", 15);
         hidden.follow(&write(&busy, 1, 17, set_field("other")));
         assert!(!hidden.is_stored(), "a later loser must not delay the erasure");
     }

@@ -1,0 +1,162 @@
+//! Removes data without the increments that other nodes are still making, and later drops the [hidden](crate::crdt::count) counts.
+//!
+//! A node that sees its own count hidden starts another one, so the count is obsolete once its node has seen the removal. No other
+//! node knows when that is. A hidden count is therefore dropped by the next write of its own node, or by any write after a week.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use gramme_base::planted;
+use gramme_vclock::Actor;
+
+use super::{CrdtState, last_write};
+use crate::crdt::element::{Element, ElementValue, Kind, Writer};
+use crate::crdt::horizon::Horizon;
+use crate::crdt::layout::{EncodedState, hidden_bytes};
+use crate::{Content, Timestamp};
+
+/// How long a removal keeps the counts of a node that does not write the key, in milliseconds. That node may be isolated.
+pub(crate) const COUNT_RETENTION_MS: u64 = 7 * 86_400_000;
+
+/// Returns `true` if `actor` is `own`, or an earlier actor of the same node. Only `own` can still add to their counts.
+fn is_local(writers: &[Writer], own: Writer, actor: Actor) -> bool {
+    actor == own.actor || writers.iter().any(|writer| writer.actor == actor && writer.node == own.node)
+}
+
+/// Returns `true` if `element` is a hidden count that the write of `own` need not keep.
+fn is_obsolete(writers: &[Writer], own: Writer, element: &Element) -> bool {
+    element.hidden_since().zip(element.count_owner()).is_some_and(|(since, (actor, _))| {
+        is_local(writers, own, actor) || since.millis() + COUNT_RETENTION_MS < own.observed.millis()
+    })
+}
+
+/// Returns what remains of `element` if the write of `own` removes it, which is a hidden count or nothing.
+fn remainder(writers: &[Writer], own: Writer, mut element: Element) -> Option<Element> {
+    let (actor, _) =
+        element.count_owner().filter(|_| element.is_running_count() && !planted!(CrdtRemoveWholeCount))?;
+    let observed = writers.iter().find(|writer| writer.actor == actor)?.observed;
+    match &mut element.value {
+        ElementValue::Count(_, count) => count.take(observed, own.observed),
+        ElementValue::ScoreCount(count) => count.take(observed, own.observed),
+        _ => {}
+    }
+    (!is_obsolete(writers, own, &element)).then_some(element)
+}
+
+impl CrdtState {
+    /// Returns what remains of `elements` if the write of `own` removes them.
+    pub(crate) fn remainders(&self, own: Writer, elements: Vec<Element>) -> Vec<Element> {
+        elements.into_iter().filter_map(|element| remainder(&self.writers, own, element)).collect()
+    }
+
+    /// Removes what the write of `own` has observed of the key's string.
+    pub(crate) fn remove_string(&mut self, own: Writer) {
+        let removed = self.key_elements.extract_if(.., |element| !element.is_deadline()).collect();
+        self.key_elements.extend(self.remainders(own, removed));
+    }
+
+    /// Returns the counts among `elements` that a takeover has added to `count`, whose later copy `latest` is among `remaining`.
+    pub(super) fn absorbed_counts<'a>(
+        &'a self,
+        count: &'a Element,
+        elements: &'a [Element],
+        latest: &'a Element,
+        remaining: &'a [Element],
+    ) -> impl Iterator<Item = &'a Element> {
+        let generation = |element: &Element| element.count_owner().map(|(_, generation)| generation);
+        let node = |element: &Element| {
+            let (actor, _) = element.count_owner()?;
+            self.writers.iter().find(|writer| writer.actor == actor).map(|writer| writer.node)
+        };
+        elements.iter().filter(move |other| {
+            generation(latest) > generation(count)
+                && other.origin > count.origin
+                && (other.unit(), node(other)) == (count.unit(), node(count))
+                && !remaining.iter().any(|kept| kept.is_copy_of(other))
+        })
+    }
+
+    /// Returns `true` if a node other than that of `own` has written the key, and may therefore have counts.
+    pub(crate) fn has_remote_writers(&self, own: Writer) -> bool {
+        self.writers.iter().any(|writer| writer.node != own.node)
+    }
+
+    /// Deletes the key, except for the increments that the write of `own` has not observed. Takes O(n log n) time for n entries
+    /// if there are [remote writers](Self::has_remote_writers).
+    pub(crate) fn delete(&mut self, own: Writer) {
+        let mut names = BTreeSet::new();
+        if self.has_remote_writers(own) {
+            names.extend(
+                self.versions
+                    .iter()
+                    .flat_map(EncodedState::counted_names)
+                    .chain(self.changes.keys().cloned()),
+            );
+        }
+        let entries = names.into_iter().map(|name| {
+            let hidden = self.remainders(own, self.stored_elements(&name));
+            (name, hidden)
+        });
+        let origin = last_write(&own);
+        *self = Self {
+            horizon: Horizon { deleted: origin, ..self.horizon },
+            key_elements: self.remainders(own, self.key_elements.clone()),
+            entry_kind: self.entry_kind,
+            changes: entries.filter(|(_, hidden)| !hidden.is_empty()).collect(),
+            writers: self.writers.clone(),
+            expired_layers: self.expired_layers.clone(),
+            ..Self::cleared(origin)
+        };
+    }
+
+    /// Returns the elements of an entry of type `kind`, or those of the key if `name` is `None`, for an increment by `own`.
+    pub(crate) fn counts_mut(&mut self, own: Writer, kind: Kind, name: Option<&Bytes>) -> &mut Vec<Element> {
+        let mut elements = std::mem::take(self.elements_mut(kind, name));
+        elements.retain(|element| !is_obsolete(&self.writers, own, element));
+        let slot = self.elements_mut(kind, name);
+        *slot = elements;
+        slot
+    }
+
+    /// Encodes the whole version that `own` writes. Omits obsolete entries, and all hidden ones if it would exceed `max_bytes`.
+    pub(super) fn encode_whole(&mut self, own: Writer, max_bytes: usize) -> Content {
+        let writers = self.writers.clone();
+        self.drop_hidden(self.hidden_names(), |element| is_obsolete(&writers, own, element));
+        let whole = self.encode();
+        if whole.as_body().len() <= max_bytes || hidden_bytes(&whole) == 0 {
+            return whole;
+        }
+        self.drop_hidden(self.hidden_names(), Element::is_hidden);
+        self.encode()
+    }
+
+    /// Drops the counts that were hidden before `limit`, including those beside other data. Takes O(n log n) time for n entries.
+    pub(crate) fn erase_hidden(&mut self, limit: Timestamp) {
+        let names = self.versions.iter().flat_map(EncodedState::counted_names).collect();
+        self.drop_hidden(names, |element| element.hidden_since().is_some_and(|since| since < limit));
+    }
+
+    /// Returns the times at which the hidden counts were removed. Takes O(n log n) time for n entries.
+    pub(super) fn removal_times(&self) -> impl Iterator<Item = Timestamp> {
+        let entries = self.assignable_entries().flat_map(|(_, elements)| elements);
+        entries.chain(self.key_elements.iter().cloned()).filter_map(|element| element.hidden_since())
+    }
+
+    fn hidden_names(&self) -> Vec<Bytes> {
+        self.versions.iter().flat_map(EncodedState::hidden_names).collect()
+    }
+
+    /// Drops the selected elements from the key, from the changed entries and from the entries `names`.
+    fn drop_hidden(&mut self, names: Vec<Bytes>, is_dropped: impl Fn(&Element) -> bool) {
+        for name in names {
+            let elements = self.stored_elements(&name);
+            if elements.iter().any(&is_dropped) {
+                self.changes.insert(name, elements);
+                self.view = None;
+            }
+        }
+        for elements in self.changes.values_mut().chain([&mut self.key_elements]) {
+            elements.retain(|element| !is_dropped(element));
+        }
+    }
+}
