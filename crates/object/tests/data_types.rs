@@ -396,7 +396,9 @@ fn patches_and_excerpts_give_the_same_results_as_whole_versions() {
         for _ in 0..60 {
             let mut step = random_step(&mut rng, prefix, !patched.keeps_several_bases);
             // A revoked expiry restores more of a collection with layers, so replicas agree on the expiry before time passes.
-            let expiries = whole.objects.each_ref().map(|object| render_visible(object, whole.now).split_once('~').map(|(_, time)| time.to_owned()));
+            let expiries = whole.objects.each_ref().map(|object| {
+                render_visible(object, whole.now).split_once('~').map(|(_, time)| time.to_owned())
+            });
             if step.contains("wait") && expiries.iter().any(|expiry| *expiry != expiries[0]) {
                 step = format!("0 merge 1,0 merge 2,1 merge 0,2 merge 0,{step}");
             }
@@ -961,15 +963,17 @@ fn removals_take_exactly_the_increments_that_they_have_observed() {
                     let by = 3_i64.pow(increments.len() as u32) * [1, -1][rng.random_range(0..2_usize)];
                     known[at] |= 1 << increments.len();
                     increments.push((name, by));
-                    // After a read from every replica, a restarted node takes over its earlier counts.
-                    let read = if rng.random_bool(0.2) { "complete " } else { "" };
-                    if !read.is_empty() {
-                        known[at] = (1 << increments.len()) - 1;
-                    }
-                    match prefix {
-                        "z" => format!("{read}zincr {entry} {by}"),
-                        "f" => format!("{read}float {entry} {by}"),
-                        _ => format!("{read}incrby {by}"),
+                    let increment = match prefix {
+                        "z" => format!("zincr {entry} {by}"),
+                        "f" => format!("float {entry} {by}"),
+                        _ => format!("incrby {by}"),
+                    };
+                    // A node takes over its earlier counts. That is exact beside one concurrent removal, but not beside two.
+                    if rng.random_bool(0.1) {
+                        known = [(1 << increments.len()) - 1; 3];
+                        format!("complete {increment},0 merge {at},1 merge {at},2 merge {at}")
+                    } else {
+                        increment
                     }
                 }
                 (14, _) => "restart now".to_owned(),

@@ -88,8 +88,14 @@ impl<T: Amount> Count<T> {
         T: 'a,
     {
         let order = |count: &Self| count.taken.as_ref().map(|taken| (taken.observed, taken.removed_at));
-        let Some(&taken) = copy.taken.as_deref().filter(|_| order(copy) > order(self) && !planted!(CrdtTakenFromLatestCopy)) else { return };
-        let others = absorbed.filter_map(|count| count.taken.as_deref()).filter(|other| other.removed_at == taken.removed_at);
+        let Some(&taken) =
+            copy.taken.as_deref().filter(|_| order(copy) > order(self) && !planted!(CrdtTakenFromLatestCopy))
+        else {
+            return;
+        };
+        let others = absorbed
+            .filter_map(|count| count.taken.as_deref())
+            .filter(|other| other.removed_at == taken.removed_at);
         let amount = others.fold(taken.amount, |sum, other| sum.plus(other.amount));
         self.taken = Some(Box::new(Taken { amount, ..taken }));
     }

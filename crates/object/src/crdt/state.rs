@@ -187,8 +187,11 @@ impl CrdtState {
             let copies = selected.iter().map(|(version, elements)| {
                 (version, elements, elements.iter().find(|other| other.is_copy_of(element)))
             });
-            let is_removed = copies.clone().any(|(version, _, copy)| copy.is_none() && version.has_removed(element));
-            if is_removed && !planted!(CrdtKeepRemoved) || merged.iter().any(|other| other.is_copy_of(element)) {
+            let is_removed =
+                copies.clone().any(|(version, _, copy)| copy.is_none() && version.has_removed(element));
+            if is_removed && !planted!(CrdtKeepRemoved)
+                || merged.iter().any(|other| other.is_copy_of(element))
+            {
                 continue;
             }
             let copies = copies.filter_map(|(version, elements, copy)| Some((version, elements, copy?)));
