@@ -152,6 +152,23 @@ impl ClusterState {
             .is_some_and(|properties| properties.needs_one_replica(self.replicas_for(&properties)))
     }
 
+    /// Returns `true` if this node's provisional replicas count for its own listings and index queries of one bucket, or of
+    /// all buckets of a type. It must be the only member of its site, which could otherwise not serve them alone.
+    pub fn lists_provisionally(&self, bucket_type: &str, bucket: Option<&[u8]>) -> bool {
+        let (layout, local_id) = (self.map.layout(), self.links.local_id);
+        let others = || layout.members().iter().map(|member| member.id).filter(|node| *node != local_id);
+        let needs_one = |properties: BucketProperties| {
+            self.is_site_scoped(&properties) && properties.needs_one_replica(1)
+        };
+        layout.has_sites()
+            && self.rollback_detector.is_isolated_from(others())
+            && others().all(|node| layout.site_of(node) != layout.site_of(local_id))
+            && match bucket {
+                Some(bucket) => self.buckets.get(bucket_type, bucket).is_some_and(needs_one),
+                None => self.buckets.all_of_type(bucket_type).all(needs_one),
+            }
+    }
+
     /// Returns `true` if the requests of a bucket stay within a site by default.
     pub fn is_site_scoped(&self, properties: &BucketProperties) -> bool {
         let BucketProperties { r, w, pr, pw, zones, coordinator, .. } = *properties;

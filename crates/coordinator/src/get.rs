@@ -877,9 +877,12 @@ impl Coordinator {
     /// Returns `true` if the local replica is provisional, and `get` needs no other reply.
     fn is_provisional_get(&self, local: &ShardContext<'_>, get: &PendingGet) -> bool {
         let is_allowed = match get.requester {
-            GetRequester::Client(_) | GetRequester::Range(_) | GetRequester::Item(_) => true,
+            GetRequester::Client(_)
+            | GetRequester::Range(_)
+            | GetRequester::Item(_)
+            | GetRequester::Listing(_) => true,
             GetRequester::PendingPut(put) => self.puts.get(put).is_some_and(|put| put.state.is_provisional()),
-            GetRequester::CompleteRead(_) | GetRequester::Listing(_) => false,
+            GetRequester::CompleteRead(_) => false,
         };
         let partition = get.hashed_key.partition;
         let sets = local.cluster.map.read_sets(partition, get.quorum.spec);

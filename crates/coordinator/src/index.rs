@@ -109,8 +109,7 @@ impl PendingPage {
         let cluster = local.cluster;
         let name = &query.index;
         let reads = BucketReads::of(cluster, local.cx.local_id(), &name.bucket_type, Some(&name.bucket));
-        let BucketReads { r, coordinator } =
-            reads.ok_or_else(|| GetError::UnknownType(name.bucket_type.clone()))?;
+        let reads = reads.ok_or_else(|| GetError::UnknownType(name.bucket_type.clone()))?;
         let index =
             cluster.buckets.index(name).cloned().ok_or_else(|| match cluster.buckets.has_records() {
                 true => GetError::UnknownIndex(name.name.clone()),
@@ -122,12 +121,13 @@ impl PendingPage {
         })?;
         let group = query.group.as_ref().and_then(|group| name.key(group).ok());
         let properties = cluster.buckets.get(&name.bucket_type, &name.bucket);
-        let needs_site_owner = properties.is_some_and(|properties| needs_zone_owner(cluster, &properties, r));
+        let needs_site_owner =
+            properties.is_some_and(|properties| needs_zone_owner(cluster, &properties, reads.r));
         Ok(Self {
             request_id,
             index,
             conditions: query.conditions.as_slice().into(),
-            quorum: RangeQuorum::new(local, r, coordinator),
+            quorum: RangeQuorum::new(local, reads),
             site_wait_end: needs_site_owner.then_some(site_wait_end),
             group: group.map(|group| cluster.map.hash_key(group).hash),
             range,

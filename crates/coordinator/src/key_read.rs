@@ -4,7 +4,7 @@
 //! as a client's get, whose response is captured.
 //!
 //! A listing needs more than a client sees, and uses [`crate::get::GetRequester::Listing`] instead. It must include a key whose
-//! expiry is uncertain, where a client's get fails, and it must not trust a provisional replica.
+//! expiry is uncertain, where a client's get fails.
 
 use std::collections::BTreeMap;
 

@@ -231,6 +231,8 @@ pub struct BucketReads {
     pub r: Quorum,
     /// `Cluster` if any of the buckets has one coordinator for all sites.
     pub coordinator: CoordinatorScope,
+    /// Whether this node's provisional replicas count.
+    pub is_provisional: bool,
 }
 
 impl BucketReads {
@@ -265,6 +267,7 @@ impl BucketReads {
         Some(Self {
             r: if is_majority { Quorum::Majority } else { Quorum::Count(count(largest)) },
             coordinator,
+            is_provisional: cluster.lists_provisionally(bucket_type, bucket),
         })
     }
 }
@@ -306,8 +309,10 @@ impl Coordinator {
             _ => cluster.map.local_replicas(local_id),
         };
         let is_minority = matches!(reads.r, Quorum::Count(count) if count <= replicas / 2);
-        let quorum =
-            RangeQuorum::new(local, if is_minority { Quorum::Majority } else { reads.r }, reads.coordinator);
+        let quorum = RangeQuorum::new(
+            local,
+            if is_minority { BucketReads { r: Quorum::Majority, ..reads } } else { reads },
+        );
         if quorum.may_change() {
             self.site_timer.set(local.cx);
         }

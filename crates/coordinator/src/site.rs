@@ -21,6 +21,7 @@ use gramme_shard::ShardContext;
 use gramme_step::{Instant, StepContext, Timer};
 
 use crate::Coordinator;
+use crate::list::BucketReads;
 
 /// The interval at which the requests in site scope are checked, in microseconds.
 const CHECK_INTERVAL_US: u64 = 100_000;
@@ -170,13 +171,16 @@ pub(crate) struct RangeQuorum {
     /// The site that serves the request, or `None` for the whole cluster.
     site: Option<NodeId>,
     outlook: Outlook,
+    /// The result of [`ClusterState::lists_provisionally`] when the request started.
+    is_provisional: bool,
 }
 
 impl RangeQuorum {
     /// Chooses the local site if it can serve all partitions, and otherwise the nearest one that can.
-    pub(crate) fn new(local: &ShardContext<'_>, r: Quorum, coordinator: CoordinatorScope) -> Self {
+    pub(crate) fn new(local: &ShardContext<'_>, reads: BucketReads) -> Self {
+        let BucketReads { r, coordinator, is_provisional } = reads;
         let extent = Extent::of_read(local, coordinator, QuorumSpec::new(r, QuorumScope::Cluster));
-        Self { r, extent, site: None, outlook: Outlook::Ready }.chosen(local)
+        Self { r, extent, site: None, outlook: Outlook::Ready, is_provisional }.chosen(local)
     }
 
     /// Returns the best quorum for the current state of the owners.
@@ -213,6 +217,7 @@ impl RangeQuorum {
     ) -> (Outlook, QuorumScope) {
         // The partition may belong to another shard.
         let is_eligible = local.cluster.totals.all_eligible
+            || self.is_provisional
             || local.store.owns(partition) && local.store.check_eligible(partition).is_ok();
         let view = site_view(local, QuorumSpec::new(self.r, QuorumScope::Cluster));
         let (outlook, quorum) = view.quorum_at(site, partition, is_eligible);

@@ -213,6 +213,8 @@ fn play_on(mut replicas: Replicas, steps: &str) -> Replicas {
                 replicas.run(number(at), &[command(step)]).expect("write is within the limits");
                 replicas.freshness = None;
             }
+            // Leaves a replica with the state of another.
+            Some(("forget", from)) => replicas.objects[number(at)] = replicas.objects[number(from)].clone(),
             Some(("merge", from)) => {
                 let other = replicas.objects[number(from)].clone();
                 replicas.objects[number(at)].merge(&other);
@@ -1022,6 +1024,8 @@ fn delete_keeps_only_unobserved_increments_and_their_expiry() {
         ("0 incr 0,1 del,1 merge 0,1 setbit 6 1", "value=3"),
         // The increment returns the total to the amount that was taken.
         ("0 incr 0,1 merge 0,1 del,0 incr 0,0 merge 1,0 incrby -1", "value=0"),
+        // A restarted node may lack its own last increments.
+        ("0 incr 1,1 merge 0,0 incr 1,2 merge 0,0 forget 1,0 restart now,0 hdel 1", "f1=1"),
         // Another type replaces the hidden counts.
         ("0 incr 1,1 merge 0,1 del,1 incr 0", "value=1"),
         ("0 incr 1,1 merge 0,1 del,1 sadd 1", "m1=0"),

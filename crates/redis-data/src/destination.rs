@@ -66,7 +66,11 @@ fn score_changes(old: Option<&SortedSet>, new: &BTreeMap<Bytes, Score>) -> Vec<C
         Command::SetScores { members, condition, count_changed: false }
     };
     let names = old.into_iter().flat_map(SortedSet::members).map(|(name, _)| name);
-    vec![assign(true), assign(false), Command::RemoveScores(names.filter(|name| !new.contains_key(name)).collect())]
+    vec![
+        assign(true),
+        assign(false),
+        Command::RemoveScores(names.filter(|name| !new.contains_key(name)).collect()),
+    ]
 }
 
 /// Returns the command that turns `old` into `new`, if that only sets bits.

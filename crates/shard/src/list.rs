@@ -100,7 +100,20 @@ impl ShardContext<'_> {
         if map.epoch(partition) > scan.request.layout {
             ReplicaStatus::StaleEpoch
         } else if self.store.owns(partition) {
-            status_if_eligible(self.store, partition, ReplicaStatus::DoneSynced)
+            let ListKeys { bucket_type, bucket, .. } = &scan.request;
+            match status_if_eligible(self.store, partition, ReplicaStatus::DoneSynced) {
+                status
+                    if self.counts_provisionally(
+                        status,
+                        scan.reply_to.node,
+                        bucket_type,
+                        bucket.as_deref(),
+                    ) =>
+                {
+                    ReplicaStatus::DoneSynced
+                }
+                status => status,
+            }
         } else if map.layout().is_any_owner(partition, self.cx.local_id()) {
             // This node's old replica of the partition is still being dropped.
             ReplicaStatus::Overloaded

@@ -72,6 +72,19 @@ impl ShardContext<'_> {
             && self.cluster.needs_one_replica(key)
     }
 
+    /// Returns `true` if this node's rows count for a listing or index query by `coordinator`, although they have `status`.
+    pub(crate) fn counts_provisionally(
+        &self,
+        status: ReplicaStatus,
+        coordinator: NodeId,
+        bucket_type: &str,
+        bucket: Option<&[u8]>,
+    ) -> bool {
+        status == ReplicaStatus::Unverified
+            && coordinator == self.cx.local_id()
+            && self.cluster.lists_provisionally(bucket_type, bucket)
+    }
+
     /// Returns `true` if this node may take part in deciding the next layout.
     ///
     /// Other members must have confirmed this run, and this node must not have lost any votes. A node that

@@ -31,6 +31,8 @@ pub(crate) enum Workload {
     /// A CRDT workload on a counter that is occasionally read and reset to 0.
     Collected,
     CountingField,
+    /// A CRDT workload on a hash field that is occasionally read and removed.
+    CollectedField,
     Set,
     Hash,
     /// A CRDT workload on a set that is occasionally deleted.
@@ -48,10 +50,11 @@ pub(crate) enum Workload {
 
 impl Workload {
     /// The workloads whose commands are sent to random nodes at random times.
-    pub(crate) const RANDOM: [Self; 9] = [
+    pub(crate) const RANDOM: [Self; 10] = [
         Self::Counter,
         Self::Collected,
         Self::CountingField,
+        Self::CollectedField,
         Self::Set,
         Self::Hash,
         Self::Cart,
@@ -104,6 +107,8 @@ pub(crate) struct Entry {
 pub(crate) struct CrdtModel {
     pub(crate) workload: Workload,
     pub(crate) entries: Vec<Entry>,
+    /// Whether commands may run in cluster version 1, in which only a reset of a counter keeps concurrent increments.
+    has_mixed_versions: bool,
 }
 
 fn name(number: usize) -> Bytes {
@@ -140,9 +145,9 @@ pub(crate) fn counted_field(value: &Value) -> i64 {
 
 impl CrdtModel {
     /// Returns an empty model for each workload, in the order in which the workloads are declared.
-    pub(crate) fn all() -> Vec<Self> {
+    pub(crate) fn all(has_mixed_versions: bool) -> Vec<Self> {
         let all = Workload::RANDOM.into_iter().chain([Workload::CrashLoop]);
-        all.map(|workload| Self { workload, entries: Vec::new() }).collect()
+        all.map(|workload| Self { workload, entries: Vec::new(), has_mixed_versions }).collect()
     }
 
     /// Randomly chooses the next CRDT write, records it in the simulator's model, and returns its commands.
@@ -156,6 +161,7 @@ impl CrdtModel {
         let number = self.entries.len();
         let op = match (self.workload, rng.random_range(0..12)) {
             (Workload::Collected, 0) => ModelOp::Collect,
+            (Workload::CollectedField, 0..3) if !self.has_mixed_versions => ModelOp::Collect,
             (Workload::Cart, 0) => ModelOp::Delete,
             (Workload::Set | Workload::Hash | Workload::SortedSet, 0..4) if number > 0 => {
                 ModelOp::Remove(rng.random_range(0..number))
@@ -170,7 +176,9 @@ impl CrdtModel {
             (ModelOp::Add, _) if self.sets_field(number) => {
                 Command::SetFields([(name(number), name(0))].into())
             }
-            (ModelOp::Add, Workload::CountingField | Workload::CrashLoop) => increment_field(by),
+            (ModelOp::Add, Workload::CountingField | Workload::CollectedField | Workload::CrashLoop) => {
+                increment_field(by)
+            }
             (ModelOp::Add, Workload::SortedSet) => Command::set_scores(vec![(name(number), score(number))]),
             (ModelOp::Add, Workload::Scores) => {
                 Command::increment_score(incremented_member(number), score(1 << score_shift(number)))
@@ -185,6 +193,12 @@ impl CrdtModel {
                 Command::RemoveFields([name(other)].into())
             }
             (ModelOp::Remove(other), _) => Command::RemoveMembers([name(other)].into()),
+            (ModelOp::Collect, Workload::CollectedField) => {
+                let removal =
+                    [Command::Delete, Command::RemoveFields([Bytes::from_static(COUNTER_FIELD)].into())];
+                return vec![increment_field(0), removal[number % 2].clone()];
+            }
+            (ModelOp::Collect, _) if number.is_multiple_of(2) => Command::GetDel,
             (ModelOp::Collect, _) => Command::Set {
                 content: Content::from_body(b"0"),
                 expiry: None,
@@ -204,7 +218,7 @@ impl CrdtModel {
         let members = (0..count).map(|member| Bytes::from(format!("p{member}")));
         match self.workload {
             _ if count == 0 => None,
-            Workload::Hash => {
+            Workload::Hash | Workload::CollectedField => {
                 Some(Command::SetFields(members.map(|member| (member, name(number))).collect()))
             }
             // No range removal includes these scores.
@@ -251,18 +265,30 @@ impl CrdtModel {
     /// Returns the number of the first simulated CRDT command that the key's final value shows was applied
     /// too many or too few times.
     pub(crate) fn first_mismatch(&self, value: Option<&Value>, skew: u64) -> Option<usize> {
-        let mut sum = match value {
+        let stored = match value {
             Some(Value::String(content)) => digits(Some(&content.body())),
             other => other.map_or(0, counted_field),
         };
+        let mut collected = Vec::new();
         for collect in self.entries.iter().filter(|entry| entry.op == ModelOp::Collect) {
             match &collect.outcome {
-                OpOutcome::Done(_, Reply::String(taken)) => sum += digits(taken.as_ref()),
+                OpOutcome::Done(_, Reply::String(taken)) => collected.push(digits(taken.as_ref())),
+                OpOutcome::Done(_, Reply::Number(taken)) => collected.push(*taken),
                 OpOutcome::Rejected => {}
                 // The amount that the reset removed is unknown.
                 _ => return None,
             }
         }
+        // Concurrent collectors can read the same increment, and remove it once. In cluster version 1, each subtracts it.
+        let mismatch =
+            self.mismatch_of_sum(value, stored + collected.iter().fold(0, |all, taken| all | taken), skew)?;
+        let is_subtracted = self.has_mixed_versions
+            && self.mismatch_of_sum(value, stored + collected.iter().sum::<i64>(), skew).is_none();
+        (!is_subtracted).then_some(mismatch)
+    }
+
+    /// Does the work of [`Self::first_mismatch`], given the sum of the stored and the collected increments.
+    fn mismatch_of_sum(&self, value: Option<&Value>, sum: i64, skew: u64) -> Option<usize> {
         let times = |number: usize| match value {
             Some(Value::Hash(fields)) if self.sets_field(number) => fields.contains_key(&name(number)).into(),
             Some(Value::Set(members)) => members.contains(&name(number)).into(),

@@ -383,7 +383,8 @@ fn copies_unverified(
     let can_copy_value = mutation.can_copy_value();
     let mut earlier = object.siblings().iter().filter(|(dot, _)| dot.actor != actor);
     earlier.any(|(_, sibling)| {
-        let has_data = sibling.content.is_some() || sibling.expires_at_ms.is_some();
+        // The state of an empty key has expired at 0.
+        let has_data = sibling.expires_at_ms.map_or(sibling.content.is_some(), |at| at > 0);
         let will_expire = sibling.expires_at_ms > Some(cx.now.wall_clock_us / 1_000);
         can_copy_value && has_data || can_copy_expiry && will_expire
     })
@@ -430,8 +431,7 @@ fn command_context(
         cluster_version: cluster.map.layout().cluster_version(),
         freshness,
         is_replicated: params.w <= copies.max(1),
-        // Only a new key and one with several layers need this time.
-        stable_before_ms: if object.siblings().len() == 1 { 0 } else { received_before_ms(local, partition) },
+        stable_before_ms: if object.needs_stable_time() { received_before_ms(local, partition) } else { 0 },
         delivered_before_ms: 0,
         ttl: params.properties.policy().ttl,
         ttl_start_ms: cluster

@@ -50,6 +50,65 @@ fn isolated_site_serves_without_one_of_its_nodes() -> anyhow::Result<()> {
 }
 
 #[test]
+fn site_of_one_node_lists_keys_after_isolated_restart() -> anyhow::Result<()> {
+    supervise!();
+    let layout = r#"
+        sites = { north = { replicas = 1 }, south = { replicas = 1 } }
+        members = { n1 = { site = "north" }, n2 = { site = "south" } }
+    "#;
+    let mut cluster = TestCluster::builder(2).layout(layout.to_owned()).start()?;
+    cluster.run(&["index", "create", "--type", "lww", "orders", "by-status", "--field", "status"])?;
+    let index = "/types/lww/buckets/orders/indexes/by-status";
+    let south = cluster.http(1);
+    wait_for("the index is built", || south.is_index_built(index))?;
+    south.put("/types/lww/buckets/orders/keys/1", &[], br#"{"status":"open"}"#)?.assert_status(204)?;
+    RawClient::connect(cluster.redis(1))?.expect("MSET a 1 b 2\nDEL b", "+OK|:1|")?;
+    cluster.kill(0)?;
+    cluster.kill(1)?;
+    cluster.restart(1)?;
+    south.wait_until_ready()?;
+
+    RawClient::connect(cluster.redis(1))?.expect("KEYS *\nINCR b\nDBSIZE", "*1|$1|a|:1|:2|")?;
+    ensure!(south.index_page(&format!("{index}/keys?eq=open"))?.items.len() == 1);
+    Ok(())
+}
+
+/// The north claims a hash with `RENAME`, and stores other keys back into themselves, while the south adds to them.
+#[test]
+fn collectors_lose_no_increment_of_other_site() -> anyhow::Result<()> {
+    supervise!();
+    let cluster = TestCluster::builder(4).proxy().layout(TWO_SITES.to_owned()).start()?;
+    let [mut north, mut south] =
+        [RawClient::connect(cluster.redis(0))?, RawClient::connect(cluster.redis(2))?];
+    south.query("HINCRBY pulls image 5\nZINCRBY trends news 8\nSADD tags a\nSETBIT days 0 1")?;
+    north.query("SADD more b\nSETBIT today 1 1")?;
+    cluster.admin(2, &["status", "--wait"])?;
+    cluster.separate(&[2, 3], BLOCKED);
+    for at in [0, 2] {
+        cluster.http(at).wait_until_peers_down(2)?;
+    }
+    south.query(
+        "HINCRBY pulls image 2\nZINCRBY trends news 1\nZINCRBY trends sports 3\nSADD tags c\nSETBIT days 2 1",
+    )?;
+    north.expect("RENAME pulls claimed\nHGET claimed image", "+OK|$1|5|")?;
+    north.expect(
+        "ZUNIONSTORE trends 1 trends WEIGHTS 0.5\nSUNIONSTORE tags tags more\nBITOP OR days days today",
+        ":1|:2|:1|",
+    )?;
+    south.query("HINCRBY pulls image 1")?;
+
+    cluster.separate(&[2, 3], PathFaults::default());
+    cluster.admin(2, &["status", "--wait"])?;
+    for client in [&mut north, &mut south] {
+        client.expect(
+            "HGET pulls image\nZMSCORE trends news sports\nSCARD tags\nBITCOUNT days",
+            "$1|3|*2|$1|5|$1|3|:3|:3|",
+        )?;
+    }
+    Ok(())
+}
+
+#[test]
 fn removal_of_lost_site_ends_wait_for_its_writes() -> anyhow::Result<()> {
     supervise!();
     let layout = r#"

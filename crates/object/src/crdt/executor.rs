@@ -20,7 +20,7 @@ use crate::crdt::count::{Amount, Count};
 use crate::crdt::element::{self, Element, ElementValue, Kind, NEVER, Union, Unit, WriteOrigin, Writer};
 use crate::crdt::layout::entry_name;
 use crate::crdt::patch::PatchPolicy;
-use crate::crdt::state::removal::COUNT_RETENTION_MS;
+use crate::crdt::state::removal::{COUNT_RETENTION_MS, Remover};
 use crate::crdt::state::{CrdtState, NewState, VersionFormat};
 use crate::score::ScoreSum;
 use crate::{
@@ -242,9 +242,9 @@ impl CommandExecutor {
 
     /// Returns the version that the commands have produced.
     pub(crate) fn into_version(self, patches: Option<PatchPolicy>, max_bytes: usize) -> NewState {
-        let writer = self.writer();
+        let remover = self.remover();
         self.state.into_version(
-            writer,
+            remover,
             VersionFormat {
                 cluster_version: self.cluster_version,
                 patches,
@@ -285,7 +285,7 @@ impl CommandExecutor {
                     (*count).min(stored as u64) as usize * CHANGES_PER_SEARCH
                 }
                 Command::Fold { .. } => stored,
-                Command::Delete if self.is_upgraded() && self.state.has_remote_writers(self.writer()) => {
+                Command::Delete if self.is_upgraded() && self.state.has_other_writers(self.remover()) => {
                     stored
                 }
                 Command::RemoveScoreRange(MemberRange::Names { .. }) if is_large && has_new_scores => stored,
@@ -300,6 +300,13 @@ impl CommandExecutor {
 
     fn is_upgraded(&self) -> bool {
         self.cluster_version >= ClusterVersion::SECOND
+    }
+
+    const fn remover(&self) -> Remover {
+        Remover {
+            writer: self.writer(),
+            settled_before_ms: if self.may_take_over { u64::MAX } else { self.stable_before_ms },
+        }
     }
 
     const fn writer(&self) -> Writer {
@@ -563,7 +570,7 @@ impl CommandExecutor {
             Some(Kind::Hash | Kind::SortedSet) | None => true,
         };
         if self.is_upgraded() && may_have_counts {
-            self.state.delete(self.writer());
+            self.state.delete(self.remover());
         } else {
             self.state = CrdtState::cleared(self.origin);
         }
@@ -598,7 +605,7 @@ impl CommandExecutor {
         let elements = std::mem::take(self.state.entry_mut(kind, name));
         let existed = element::is_present(&elements);
         if self.is_upgraded()
-            && let hidden = self.state.remainders(self.writer(), elements)
+            && let hidden = self.state.remainders(self.remover(), elements)
             && !hidden.is_empty()
         {
             *self.state.entry_mut(kind, name) = hidden;
@@ -641,7 +648,7 @@ impl CommandExecutor {
             .filter(|_| !planted!(CrdtOverwriteCounter))?;
         let latest = read.iter().filter(|element| element.is_data()).map(|element| element.anchor).max();
         let anchor = latest.map_or(self.origin, |latest| latest.max(self.state.horizon().values()));
-        self.state.remove_string(self.writer());
+        self.state.remove_string(self.remover());
         self.add(None, Unit::One, 0, (!planted!(CrdtUnanchoredDrain)).then_some(anchor));
         Some(anchor)
     }
@@ -693,7 +700,7 @@ impl CommandExecutor {
     fn delete_counter(&mut self, deadline: u64) -> bool {
         let has_counts = element::smallest_unit(self.state.key_elements_mut()).is_some();
         if has_counts && self.is_upgraded() {
-            self.state.remove_string(self.writer());
+            self.state.remove_string(self.remover());
             return true;
         }
         let Some(anchor) = has_counts.then(|| self.drain_counter()).flatten() else { return false };
@@ -742,7 +749,7 @@ impl CommandExecutor {
         let is_ours = |element: &Element| {
             element.count_owner().is_some_and(|(writer, _)| writer == actor || earlier.contains(&writer))
         };
-        let elements = self.state.counts_mut(self.writer(), kind, field);
+        let elements = self.state.counts_mut(self.remover(), kind, field);
         // The 0 of a reset has an older anchor, which the increments must not inherit.
         let is_reset = |element: &Element| matches!(&element.value, ElementValue::Count(_, count) if count.total == 0 && element.anchor != element.origin);
         elements.retain(|element| !(is_upgraded && is_reset(element) && is_ours(element)));

@@ -57,6 +57,13 @@ impl Object {
         self.collection_bytes() + contents.map(hidden_bytes).max().unwrap_or(0)
     }
 
+    /// Returns `true` if a write needs [`stable_before_ms`](crate::CommandContext::stable_before_ms), because the key is new, or
+    /// may have expired layers or hidden entries.
+    #[must_use]
+    pub fn needs_stable_time(&self) -> bool {
+        !matches!(self.siblings(), [(_, only)] if only.content.as_ref().is_none_or(|content| hidden_bytes(content) == 0))
+    }
+
     /// Returns the number of members of a collection, in the way of [`Self::collection_bytes`], or `None` for other values.
     #[must_use]
     pub fn collection_len(&self) -> Option<usize> {

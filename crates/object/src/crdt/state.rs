@@ -26,6 +26,7 @@ use bytes::Bytes;
 use gramme_base::{ClusterVersion, planted};
 use gramme_vclock::{Actor, Dot};
 
+use self::removal::Remover;
 use crate::crdt::element::{self, EVERY_ACTOR, Element, ElementValue, Kind, NEVER, WriteOrigin, Writer};
 use crate::crdt::horizon::Horizon;
 use crate::crdt::layout::{
@@ -620,11 +621,12 @@ impl CrdtState {
 
     // Versions.
 
-    /// Converts the state to the version that `writer` creates.
+    /// Converts the state to the version that a write creates.
     ///
     /// The content is a plain value if possible. Otherwise it is the encoded state, or a patch if `patches` allows
     /// one, and expires at [`Self::fully_expires_at`].
-    pub(crate) fn into_version(mut self, writer: Writer, format: VersionFormat) -> NewState {
+    pub(crate) fn into_version(mut self, remover: Remover, format: VersionFormat) -> NewState {
+        let writer = remover.writer;
         let VersionFormat { cluster_version, patches, max_bytes, stable_before_ms } = format;
         let is_plain =
             |element: &Element| element.is_deadline() || matches!(element.value, ElementValue::String(_));
@@ -651,7 +653,7 @@ impl CrdtState {
         let patch = patches.and_then(|policy| self.encode_patch(last_write(&writer), policy));
         let min_base_bytes = patches.unwrap_or(PatchPolicy::DEFAULT).min_base_bytes;
         let (content, mut kept) = patch.unwrap_or_else(|| {
-            (layout::ordered_from(self.encode_whole(writer, max_bytes), min_base_bytes), Vec::new())
+            (layout::ordered_from(self.encode_whole(remover, max_bytes), min_base_bytes), Vec::new())
         });
         if let Some(policy) = patches.filter(|_| self.horizon.expired_at > stable_before_ms) {
             let used = content.as_bytes().len()

@@ -36,7 +36,7 @@ impl ShardContext<'_> {
     pub fn on_scan_index(&mut self, from: NodeId, id: RequestId, request: ScanIndex) {
         let ScanIndex { layout, index, range, is_reversed, limit, timeout_ms } = request;
         let reply_to = ReplyTo { node: from, id };
-        let found = match self.answering_build(layout, index) {
+        let found = match self.answering_build(from, layout, index) {
             Err(_) if planted!(IndexCheckAfterOnly) => {
                 let build = self.store.indexes.builds().find(|build| build.index.id == index);
                 build.map(|build| build.number).ok_or(ReplicaStatus::IndexBuilding)
@@ -66,7 +66,7 @@ impl ShardContext<'_> {
     pub(super) fn respond_index_scan(&mut self, scan: &PendingScan, result: Result<IndexPage, LoadFailed>) {
         self.cx.stats.index_scans += 1;
         self.cx.stats.index_rows_read += result.as_ref().map_or(0, |page| page.rows.len() as u64);
-        let checked = match self.answering_build(scan.layout, scan.index) {
+        let checked = match self.answering_build(scan.reply_to.node, scan.layout, scan.index) {
             _ if planted!(IndexCheckBeforeOnly) => Ok(()),
             Ok(build) if build != scan.build => Err(ReplicaStatus::IndexBuilding),
             found => found.map(drop),
@@ -77,15 +77,25 @@ impl ShardContext<'_> {
     }
 
     /// Returns the number of the build with which this node can answer a query under `layout`, or the reason that it cannot.
-    fn answering_build(&self, layout: LayoutId, index: u64) -> Result<u64, ReplicaStatus> {
+    fn answering_build(
+        &self,
+        coordinator: NodeId,
+        layout: LayoutId,
+        index: u64,
+    ) -> Result<u64, ReplicaStatus> {
         if layout != self.cluster.map.layout().id() {
             return Err(ReplicaStatus::StaleEpoch);
         }
         let indexes = &self.store.indexes;
         let build = indexes.builds().find(|build| build.index.id == index);
         let build = build.filter(|build| build.is_ready || planted!(IndexCountUnready));
-        let number = build.ok_or(ReplicaStatus::IndexBuilding)?.number;
-        indexes.refusal.filter(|_| !planted!(IndexCountRecovering)).map_or(Ok(number), Err)
+        let build = build.ok_or(ReplicaStatus::IndexBuilding)?;
+        let name = &build.index.name;
+        let is_refused = |status: &ReplicaStatus| {
+            !self.counts_provisionally(*status, coordinator, &name.bucket_type, Some(&name.bucket))
+                && !planted!(IndexCountRecovering)
+        };
+        indexes.refusal.filter(is_refused).map_or(Ok(build.number), Err)
     }
 
     fn send_index_rows(&mut self, reply_to: ReplyTo, result: Result<IndexPage, ReplicaStatus>) {

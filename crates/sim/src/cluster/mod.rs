@@ -370,7 +370,7 @@ impl Cluster {
             registers: Vec::new(),
             expiring_counters: Vec::new(),
             crash_loop: None,
-            crdt_models: CrdtModel::all(),
+            crdt_models: CrdtModel::all(settings.has_mixed_versions),
             timed_read: None,
             last_coordination_at: 0,
             held: Vec::new(),

@@ -7,7 +7,6 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use gramme_base::planted;
-use gramme_vclock::Actor;
 
 use super::{CrdtState, last_write};
 use crate::crdt::element::{Element, ElementValue, Kind, Writer};
@@ -18,39 +17,50 @@ use crate::{Content, Timestamp};
 /// How long a removal keeps the counts of a node that does not write the key, in milliseconds. That node may be isolated.
 pub(crate) const COUNT_RETENTION_MS: u64 = 7 * 86_400_000;
 
-/// Returns `true` if `actor` is `own`, or an earlier actor of the same node. Only `own` can still add to their counts.
-fn is_local(writers: &[Writer], own: Writer, actor: Actor) -> bool {
-    actor == own.actor || writers.iter().any(|writer| writer.actor == actor && writer.node == own.node)
+/// A write that removes data, or drops hidden counts.
+#[derive(Clone, Copy)]
+pub(crate) struct Remover {
+    pub(crate) writer: Writer,
+    /// The time up to which the state has all writes by the node's earlier actors, in Unix milliseconds.
+    pub(crate) settled_before_ms: u64,
 }
 
-/// Returns `true` if `element` is a hidden count that the write of `own` need not keep.
-fn is_obsolete(writers: &[Writer], own: Writer, element: &Element) -> bool {
-    element.hidden_since().zip(element.count_owner()).is_some_and(|(since, (actor, _))| {
-        is_local(writers, own, actor) || since.millis() + COUNT_RETENTION_MS < own.observed.millis()
-    })
-}
-
-/// Returns what remains of `element` if the write of `own` removes it, which is a hidden count or nothing.
-fn remainder(writers: &[Writer], own: Writer, mut element: Element) -> Option<Element> {
-    let (actor, _) =
-        element.count_owner().filter(|_| element.is_running_count() && !planted!(CrdtRemoveWholeCount))?;
-    let observed = writers.iter().find(|writer| writer.actor == actor)?.observed;
-    match &mut element.value {
-        ElementValue::Count(_, count) => count.take(observed, own.observed),
-        ElementValue::ScoreCount(count) => count.take(observed, own.observed),
-        _ => {}
+impl Remover {
+    /// Returns `true` if `element` is a hidden count to which no increment can be added any more, or that is too old.
+    fn is_obsolete(self, writers: &[Writer], element: &Element) -> bool {
+        let Writer { actor: own, node, observed: now } = self.writer;
+        element.hidden_since().zip(element.count_owner()).is_some_and(|(since, (actor, _))| {
+            let is_earlier_actor =
+                || writers.iter().any(|writer| writer.actor == actor && writer.node == node);
+            actor == own
+                || since.millis() < self.settled_before_ms && is_earlier_actor()
+                || since.millis() + COUNT_RETENTION_MS < now.millis()
+        })
     }
-    (!is_obsolete(writers, own, &element)).then_some(element)
+
+    /// Returns what remains of a removed element, which is a hidden count or nothing.
+    fn remainder(self, writers: &[Writer], mut element: Element) -> Option<Element> {
+        let (actor, _) = element
+            .count_owner()
+            .filter(|_| element.is_running_count() && !planted!(CrdtRemoveWholeCount))?;
+        let observed = writers.iter().find(|writer| writer.actor == actor)?.observed;
+        match &mut element.value {
+            ElementValue::Count(_, count) => count.take(observed, self.writer.observed),
+            ElementValue::ScoreCount(count) => count.take(observed, self.writer.observed),
+            _ => {}
+        }
+        (!self.is_obsolete(writers, &element)).then_some(element)
+    }
 }
 
 impl CrdtState {
-    /// Returns what remains of `elements` if the write of `own` removes them.
-    pub(crate) fn remainders(&self, own: Writer, elements: Vec<Element>) -> Vec<Element> {
-        elements.into_iter().filter_map(|element| remainder(&self.writers, own, element)).collect()
+    /// Returns what remains of `elements` if `own` removes them.
+    pub(crate) fn remainders(&self, own: Remover, elements: Vec<Element>) -> Vec<Element> {
+        elements.into_iter().filter_map(|element| own.remainder(&self.writers, element)).collect()
     }
 
-    /// Removes what the write of `own` has observed of the key's string.
-    pub(crate) fn remove_string(&mut self, own: Writer) {
+    /// Removes what `own` has observed of the key's string.
+    pub(crate) fn remove_string(&mut self, own: Remover) {
         let removed = self.key_elements.extract_if(.., |element| !element.is_deadline()).collect();
         self.key_elements.extend(self.remainders(own, removed));
     }
@@ -76,16 +86,16 @@ impl CrdtState {
         })
     }
 
-    /// Returns `true` if a node other than that of `own` has written the key, and may therefore have counts.
-    pub(crate) fn has_remote_writers(&self, own: Writer) -> bool {
-        self.writers.iter().any(|writer| writer.node != own.node)
+    /// Returns `true` if an actor other than that of `own` has written the key, and may therefore have counts.
+    pub(crate) fn has_other_writers(&self, own: Remover) -> bool {
+        self.writers.iter().any(|writer| writer.actor != own.writer.actor)
     }
 
-    /// Deletes the key, except for the increments that the write of `own` has not observed. Takes O(n log n) time for n entries
-    /// if there are [remote writers](Self::has_remote_writers).
-    pub(crate) fn delete(&mut self, own: Writer) {
+    /// Deletes the key, except for the increments that `own` has not observed. Takes O(n log n) time for n entries
+    /// if there are [other writers](Self::has_other_writers).
+    pub(crate) fn delete(&mut self, own: Remover) {
         let mut names = BTreeSet::new();
-        if self.has_remote_writers(own) {
+        if self.has_other_writers(own) {
             names.extend(
                 self.versions
                     .iter()
@@ -97,7 +107,7 @@ impl CrdtState {
             let hidden = self.remainders(own, self.stored_elements(&name));
             (name, hidden)
         });
-        let origin = last_write(&own);
+        let origin = last_write(&own.writer);
         *self = Self {
             horizon: Horizon { deleted: origin, ..self.horizon },
             key_elements: self.remainders(own, self.key_elements.clone()),
@@ -110,18 +120,18 @@ impl CrdtState {
     }
 
     /// Returns the elements of an entry of type `kind`, or those of the key if `name` is `None`, for an increment by `own`.
-    pub(crate) fn counts_mut(&mut self, own: Writer, kind: Kind, name: Option<&Bytes>) -> &mut Vec<Element> {
+    pub(crate) fn counts_mut(&mut self, own: Remover, kind: Kind, name: Option<&Bytes>) -> &mut Vec<Element> {
         let mut elements = std::mem::take(self.elements_mut(kind, name));
-        elements.retain(|element| !is_obsolete(&self.writers, own, element));
+        elements.retain(|element| !own.is_obsolete(&self.writers, element));
         let slot = self.elements_mut(kind, name);
         *slot = elements;
         slot
     }
 
     /// Encodes the whole version that `own` writes. Omits obsolete entries, and all hidden ones if it would exceed `max_bytes`.
-    pub(super) fn encode_whole(&mut self, own: Writer, max_bytes: usize) -> Content {
+    pub(super) fn encode_whole(&mut self, own: Remover, max_bytes: usize) -> Content {
         let writers = self.writers.clone();
-        self.drop_hidden(self.hidden_names(), |element| is_obsolete(&writers, own, element));
+        self.drop_hidden(self.hidden_names(), |element| own.is_obsolete(&writers, element));
         let whole = self.encode();
         if whole.as_body().len() <= max_bytes || hidden_bytes(&whole) == 0 {
             return whole;
