@@ -117,7 +117,7 @@ impl Args {
             parameters.extend([seconds, ("PLAIN", self.plain.to_string())]);
             "linearizability"
         } else if let Some(revision) = &self.upgrade_from {
-            parameters.push(path_parameter("PREVIOUS", &previous_binary(revision)?)?);
+            parameters.push(path_parameter("PREVIOUS", &previous_binary(revision, false)?)?);
             "upgrade"
         } else {
             return Ok(None);
@@ -275,7 +275,7 @@ fn list(filter: &[&str]) -> anyhow::Result<Vec<String>> {
 
 /// Returns the path of the binary to upgrade from. If `revision` is not a file, it is a tag or commit, which is
 /// built in a separate target directory so that the artifacts of the two versions do not mix.
-fn previous_binary(revision: &str) -> anyhow::Result<PathBuf> {
+pub fn previous_binary(revision: &str, is_release: bool) -> anyhow::Result<PathBuf> {
     if Path::new(revision).is_file() {
         return Ok(std::path::absolute(revision)?);
     }
@@ -289,8 +289,9 @@ fn previous_binary(revision: &str) -> anyhow::Result<PathBuf> {
         std::fs::write(known, &commit)?;
     }
     let manifest = source.join("Cargo.toml");
-    // This profile has the shortest build.
-    let build_args = ["--profile", "dev", "--package", "gramme-node", "--bin", "gramme"];
+    // The profile `dev` has the shortest build.
+    let (profile, output_directory) = if is_release { ("release", "release") } else { ("dev", "debug") };
+    let build_args = ["--profile", profile, "--package", "gramme-node", "--bin", "gramme"];
     cargo(
         &[
             &["build", "--locked", "--target-dir", text(&target)?, "--manifest-path", text(&manifest)?],
@@ -298,7 +299,7 @@ fn previous_binary(revision: &str) -> anyhow::Result<PathBuf> {
         ]
         .concat(),
     )?;
-    Ok(target.join("debug/gramme"))
+    Ok(target.join(output_directory).join("gramme"))
 }
 
 fn extract(commit: &str, directory: &Path, source: &Path) -> anyhow::Result<()> {

@@ -7,7 +7,7 @@ use gramme_object::{BitField, BitOperation, Command, Content, Overflow, Value, p
 use gramme_resp::Reply;
 
 use crate::args::Args;
-use crate::derived::{Derived, Effect};
+use crate::derived::Derived;
 use crate::destination::Destination;
 use crate::error::{Outcome, error, syntax};
 use crate::plan::{Plan, passthrough};

@@ -11,7 +11,7 @@ use gramme_resp::Reply;
 
 use crate::args::Args;
 use crate::collections::{bulks, in_redis_order, render_set};
-use crate::derived::{Derived, Effect};
+use crate::derived::Derived;
 use crate::destination::Destination;
 use crate::error::{Outcome, error, syntax};
 use crate::plan::Entry;

@@ -11,7 +11,7 @@ use gramme_resp::Reply;
 
 use crate::args::Args;
 use crate::collections::{bulks, parse_sample, pop_count, scan_reply};
-use crate::derived::{Derived, Effect};
+use crate::derived::Derived;
 use crate::destination::Destination;
 use crate::error::{Outcome, arity, error, not_a_float, not_an_integer, syntax, wrong_type};
 use crate::plan::{Entry, Plan, Render, passthrough};

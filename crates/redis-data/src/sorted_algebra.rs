@@ -12,7 +12,7 @@ use gramme_resp::Reply;
 
 use crate::args::Args;
 
-use crate::derived::{Derived, Effect, Sources};
+use crate::derived::{Derived, Sources};
 use crate::destination::Destination;
 use crate::error::{Outcome, error, syntax, wrong_type};
 use crate::plan::Entry;

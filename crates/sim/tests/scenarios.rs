@@ -638,7 +638,7 @@ fn provisional_increments_add_to_count_that_rollback_lost() {
     assert_texts(&mut cluster, 0..3, "key", &["3"]);
 }
 
-/// This is the first reason for `PutError::UnverifiedValue`.
+/// This is the reason for `PutError::UnverifiedValue`.
 #[test]
 fn update_after_rollback_restores_deleted_data_only_if_allowed() {
     // A short member would be written as a patch, which copies nothing.
@@ -664,11 +664,10 @@ fn update_after_rollback_restores_deleted_data_only_if_allowed() {
     }
 }
 
-/// This is the second reason for `PutError::UnverifiedValue`.
 #[test]
-fn update_after_rollback_applies_outdated_expiry_only_if_allowed() {
+fn update_after_rollback_does_not_apply_outdated_expiry() {
     let expire = |expiry| WriteOp::Commands(vec![Command::expire(expiry)]);
-    for (is_allowed, expected) in [(false, "old"), (true, "new")] {
+    for (is_allowed, expected) in [(false, &["old"][..]), (true, &["new", "old"])] {
         let mut cluster = Scenario::crdts(3).with_quorums_of_one();
         if is_allowed {
             cluster.allow_provisional_updates(0);
@@ -684,6 +683,6 @@ fn update_after_rollback_applies_outdated_expiry_only_if_allowed() {
         assert_eq!(cluster.write_one(0, "key", add_member("new")).expect("a response").is_ok(), is_allowed);
         cluster.reconnect(0);
         cluster.wait(SETTLE_US);
-        assert_texts(&mut cluster, 0..3, "key", &[expected]);
+        assert_texts(&mut cluster, 0..3, "key", expected);
     }
 }

@@ -27,6 +27,7 @@ pub struct Builder {
     pub(crate) gramme: PathBuf,
     pub(crate) directory: Option<PathBuf>,
     nodes: usize,
+    spare_nodes: usize,
     engine: Option<String>,
     /// Additional lines of each node's `gramme.toml`.
     pub(crate) settings: String,
@@ -59,6 +60,7 @@ impl Builder {
             gramme: gramme().to_owned(),
             directory: None,
             nodes,
+            spare_nodes: 0,
             engine: None,
             settings: String::new(),
             environment: BTreeMap::new(),
@@ -127,6 +129,11 @@ impl Builder {
     /// Routes all traffic between the nodes through a [`Proxy`].
     pub fn proxy(self) -> Self {
         Self { network: Network::Proxied, ..self }
+    }
+
+    /// Configures further nodes for [`TestCluster::join_node`], which the proxy must know from the start.
+    pub fn spare_nodes(self, spare_nodes: usize) -> Self {
+        Self { spare_nodes, ..self }
     }
 
     /// Builds the cluster as the production guide does, with up to three replicas, and waits until it is ready.
@@ -216,12 +223,13 @@ impl Builder {
 
     fn create_nodes(&self) -> anyhow::Result<TestCluster> {
         let mut cluster = TestCluster::empty(self.clone())?;
-        for at in 0..self.nodes {
+        for at in 0..self.nodes + self.spare_nodes {
             cluster.nodes.push(self.create_node(&cluster.directory, at)?);
         }
         if self.network == Network::Proxied {
             cluster.insert_proxy()?;
         }
+        cluster.spare_nodes = cluster.nodes.split_off(self.nodes).into();
         Ok(cluster)
     }
 
@@ -257,11 +265,18 @@ fn node_name(at: usize) -> String {
 impl TestCluster {
     /// Joins and starts another node, and returns the change that assigns partitions to it.
     pub fn join_node(&mut self) -> anyhow::Result<Change> {
-        ensure!(self.dev.is_none() && self.proxy.is_none(), "cannot join a dev cluster or a proxied cluster");
         let at = self.nodes();
-        // After a removal, an existing node has the name of this index.
-        let unused = (at..usize::MAX).find(|at| !self.directory.join(node_name(*at)).exists());
-        let mut node = self.options.create_node(&self.directory, unused.context("no name is left")?)?;
+        let mut node = if let Some(spare) = self.spare_nodes.pop_front() {
+            spare
+        } else {
+            ensure!(
+                self.dev.is_none() && self.proxy.is_none(),
+                "a dev or proxied cluster can only join spare nodes"
+            );
+            // After a removal, an existing node has the name of this index.
+            let unused = (at..usize::MAX).find(|at| !self.directory.join(node_name(*at)).exists());
+            self.options.create_node(&self.directory, unused.context("no name is left")?)?
+        };
         node.set_credentials(self.redis(0).ca.clone(), self.redis(0).secret.as_deref());
         self.nodes.push(node);
         Ok(self.join_from(at)?.remove(0))

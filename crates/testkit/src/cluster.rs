@@ -1,5 +1,6 @@
 //! A cluster of node processes that can be killed, stopped, isolated and restarted.
 
+use std::collections::VecDeque;
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
@@ -28,6 +29,8 @@ pub struct TestCluster {
     pub(crate) options: Builder,
     pub(crate) directory: PathBuf,
     pub(crate) nodes: Vec<Node>,
+    /// The nodes that are configured, but have not joined.
+    pub(crate) spare_nodes: VecDeque<Node>,
     /// The process of `gramme dev`, if it created the cluster.
     pub(crate) dev: Option<Child>,
     pub(crate) proxy: Option<Proxy>,
@@ -108,7 +111,15 @@ impl TestCluster {
     pub(crate) fn empty(options: Builder) -> anyhow::Result<Self> {
         let state = log_directory()?;
         let directory = options.directory.clone().unwrap_or_else(|| state.path().join("cluster"));
-        Ok(Self { options, directory, nodes: Vec::new(), dev: None, proxy: None, state })
+        Ok(Self {
+            options,
+            directory,
+            nodes: Vec::new(),
+            spare_nodes: VecDeque::new(),
+            dev: None,
+            proxy: None,
+            state,
+        })
     }
 
     /// Returns the path of the file that configures a native client.
@@ -220,6 +231,11 @@ impl TestCluster {
     /// Sets an environment variable for all later commands and starts of nodes.
     pub fn set_variable(&mut self, name: &str, value: &str) {
         self.options.environment.insert(name.to_owned(), value.to_owned());
+    }
+
+    /// Uses another binary for all later commands and restarts.
+    pub fn set_binary(&mut self, gramme: &Path) {
+        gramme.clone_into(&mut self.options.gramme);
     }
 
     /// Returns a `gramme` command that connects to this cluster as an authenticated user.

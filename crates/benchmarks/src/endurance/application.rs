@@ -85,6 +85,8 @@ pub(super) struct Site {
     pub(super) deployment: Deployment,
     /// Whether the site's nodes and clients are running.
     pub(super) is_running: AtomicBool,
+    /// Whether clients may rely on each single node.
+    pub(super) has_all_nodes: AtomicBool,
 }
 
 #[derive(Default)]
@@ -118,7 +120,11 @@ impl Application {
         let counters = std::array::from_fn(|_| Counter::default());
         let locks = std::array::from_fn(|_| Mutex::default());
         let sites = (0..sites)
-            .map(|_| Site { deployment: Deployment::default(), is_running: AtomicBool::new(true) })
+            .map(|_| Site {
+                deployment: Deployment::default(),
+                is_running: AtomicBool::new(true),
+                has_all_nodes: AtomicBool::new(true),
+            })
             .collect();
         Self { sites, waits: Mutex::default(), profiles, counters, locks }
     }
@@ -535,7 +541,9 @@ impl<'a> Client<'a> {
     /// Writes an entry. With two sites, often reads it at once through either node of the site, as after a failover.
     fn write_and_read(&mut self, table: Table, entry: usize) -> Result<(), Failure> {
         self.write(table, entry)?;
-        if !self.application.has_two_sites() || random_bool(0.5) {
+        let site = &self.application.sites[self.application.site_of(self.id)];
+        if !self.application.has_two_sites() || !site.has_all_nodes.load(Ordering::SeqCst) || random_bool(0.5)
+        {
             return Ok(());
         }
         let node = random_range(0..self.site_nodes.len());

@@ -199,13 +199,13 @@ impl Operator<'_> {
         self.recorder.observe(&self.cluster);
     }
 
-    fn start(&mut self, at: usize, args: &[&str]) -> anyhow::Result<()> {
+    pub(super) fn start(&mut self, at: usize, args: &[&str]) -> anyhow::Result<()> {
         self.cluster.restart_with(at, args)?;
         self.recorder.observe(&self.cluster);
         Ok(())
     }
 
-    fn restart_all(&mut self) -> anyhow::Result<()> {
+    pub(super) fn restart_all(&mut self) -> anyhow::Result<()> {
         for at in 0..self.cluster.nodes() {
             self.wait_until_healthy()?;
             self.cluster.stop(at, Signal::TERM)?;
@@ -225,7 +225,7 @@ impl Operator<'_> {
     }
 
     /// Stages a change, commits it, and waits for its transfers.
-    fn commit(&self, change: &str) -> anyhow::Result<()> {
+    pub(super) fn commit(&self, change: &str) -> anyhow::Result<()> {
         let staged = self.gramme(change)?;
         self.gramme(&format!("plan commit --id {}", plan_id(&staged)?))?;
         self.wait_with("transfers --watch")

@@ -28,6 +28,7 @@ use gramme_testkit::disk_faults::{SWITCH_ENV, Shim};
 use gramme_testkit::programs::text;
 use gramme_testkit::redis::concurrently;
 use parking_lot::Mutex;
+use xtask::cluster::previous_binary;
 use xtask::run::{cargo, target};
 
 use self::application::{Application, Client, PROFILE_BYTES, Subscriber, Watcher};
@@ -38,6 +39,8 @@ use self::record::{Backlog, NO_EVENT, Recorder, SAMPLE_INTERVAL, Tolerance};
 use self::sites::Sites;
 use crate::bench::common::wait_until_idle_within;
 
+/// The name of the binary with which two sites begin.
+const PREVIOUS_BINARY: &str = "gramme-previous";
 const CLIENTS: usize = 32;
 /// The number of subscribers, of watchers, and with two sites, of the clients that use locks.
 const LISTENERS: usize = 3;
@@ -66,6 +69,9 @@ pub(crate) struct Args {
     /// Run only these events, in this order
     #[arg(long, value_enum, value_delimiter = ',')]
     only: Vec<Event>,
+    /// With two sites, the commit or binary that runs first, and is upgraded under load
+    #[arg(long, default_value = "79679427", value_name = "COMMIT|BINARY")]
+    upgrade_from: String,
     /// Run this dynamically linked `gramme` binary instead of building one
     #[arg(long)]
     binary: Option<PathBuf>,
@@ -78,7 +84,9 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
         Application::new(args.megabytes as usize * 1_000_000 / PROFILE_BYTES / CLIENTS, args.sites);
     let recorder = Recorder::default();
     let shim = Shim::build()?;
-    let cluster = start_cluster(binary, args.sites, &directory, &host, &shim)?;
+    let first_binary =
+        if application.has_two_sites() { directory.join(PREVIOUS_BINARY) } else { binary.clone() };
+    let cluster = start_cluster(&first_binary, args.sites, &directory, &host, &shim)?;
     let disk_bytes = 2_500_000 * args.megabytes + (1 << 30);
     let application = &application;
     let recorder = &recorder;
@@ -113,7 +121,7 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
     wait_until_idle_within(&nodes, CALIBRATION_TIME)?;
     operator.deploy();
     let rate = capacity / 3.0;
-    let version = operator.gramme("--version")?;
+    let version = xtask::run::output(&text(binary), &["--version"])?.trim().to_owned();
     let title = format!(
         "{version}, {} MB per node, {rate:.0} operations per second, of a capacity of {capacity:.0}.",
         args.megabytes
@@ -123,8 +131,10 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
     let directory = operator.directory.clone();
     let clients: Vec<_> = clients.into_iter().map(Mutex::new).collect();
     under_load(application, recorder, &directory, &clients, rate, || match links {
-        Some(links) => Sites { operator: &mut operator, clients: &clients, links }
-            .run(Duration::from_secs(60 * args.minutes)),
+        Some(links) => {
+            Sites { operator: &mut operator, clients: &clients, links, binary, expected_waits: Vec::new() }
+                .run(Duration::from_secs(60 * args.minutes))
+        }
         None => run_events(args, &mut operator),
     });
     let report = || -> anyhow::Result<bool> {
@@ -196,6 +206,9 @@ fn prepare(args: &Args) -> anyhow::Result<()> {
         // Another build may replace the file during the run.
         fs::copy(target().join("dist/gramme"), directory.join("gramme"))?;
         arguments.extend(["--binary".to_owned(), text(&directory.join("gramme"))]);
+    }
+    if args.sites == 2 {
+        fs::copy(previous_binary(&args.upgrade_from, true)?, directory.join(PREVIOUS_BINARY))?;
     }
     match Host::enter(&directory, &arguments)? {}
 }

@@ -1,10 +1,13 @@
 //! `cargo xtask endurance --sites 2`: the deployment of `docs/multiple-data-centers.md`, and its failures.
 //!
+//! The cluster begins with an earlier release and its zone layout, and is upgraded and converted under load.
+//!
 //! The clients of a site check their replies against that site's writes, and none of their requests may fail or wait for the
 //! other site. Locks need a majority, so separate clients use them. After each event, the test waits until the replication lag
 //! shows that the sites have caught up. It then pauses the load, and checks each site against the writes of both.
 
 use std::ops::Range;
+use std::path::Path;
 use std::sync::atomic::Ordering;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -20,13 +23,21 @@ use xtask::run::root;
 use super::application::{Client, JOURNAL_TIME};
 use super::connections::Connections;
 use super::events::{Operator, STEP_TIMEOUT};
-use super::record::{Replication, Sample, Tolerance};
+use super::record::{Replication, SAMPLE_INTERVAL, Sample, Tolerance};
 
 pub(super) const ROUND_TRIP: Duration = Duration::from_millis(80);
 /// The indexes of each site's nodes.
 const NODES: [Range<usize>; 2] = [0..2, 2..4];
 const NORTH: usize = 0;
 const SOUTH: usize = 1;
+/// The index of the node that is a third site for a while.
+const THIRD_SITE_NODE: usize = 4;
+/// The layout with which earlier releases have imitated two sites.
+const ZONE_LAYOUT: &str = r#"
+    replicas = 4
+    defaults = { r = 2, w = 2, coordinator = "zone" }
+    members = { n1 = { zone = "north" }, n2 = { zone = "north" }, n3 = { zone = "south" }, n4 = { zone = "south" } }
+"#;
 const HEALTHY: LinkConditions =
     LinkConditions { latency: ROUND_TRIP.checked_div(2).unwrap(), loss: 0, bytes_per_second: None };
 const LOSSY: LinkConditions = LinkConditions { loss: 5, ..HEALTHY };
@@ -36,23 +47,29 @@ const SHARED_SESSIONS: usize = 100;
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum SiteEvent {
+    Upgrade,
     Healthy,
     Lossy,
     Slow,
     OneWay,
     Broken,
+    LoseNode,
     Restart,
+    ThirdSite,
     Destroy,
 }
 
 /// The events, their names, and their minutes in a run of 45 minutes.
-const EVENTS: [(SiteEvent, &str, u32); 7] = [
-    (SiteEvent::Healthy, "Healthy link", 8),
-    (SiteEvent::Lossy, "5 % packet loss", 6),
-    (SiteEvent::Slow, "Half of the needed bandwidth", 6),
-    (SiteEvent::OneWay, "One-way link", 5),
+const EVENTS: [(SiteEvent, &str, u32); 10] = [
+    (SiteEvent::Upgrade, "Upgrade and conversion to sites", 1),
+    (SiteEvent::Healthy, "Healthy link", 6),
+    (SiteEvent::Lossy, "5 % packet loss", 5),
+    (SiteEvent::Slow, "Half of the needed bandwidth", 5),
+    (SiteEvent::OneWay, "One-way link", 4),
     (SiteEvent::Broken, "Broken link", 10),
-    (SiteEvent::Restart, "Site restarted behind a broken link", 6),
+    (SiteEvent::LoseNode, "Node lost behind a broken link", 4),
+    (SiteEvent::Restart, "Site restarted behind a broken link", 5),
+    (SiteEvent::ThirdSite, "Third site added and removed", 1),
     (SiteEvent::Destroy, "Site destroyed and rebuilt", 4),
 ];
 
@@ -67,8 +84,9 @@ pub(super) fn builder() -> anyhow::Result<Builder> {
     Ok(TestCluster::builder(NODES[SOUTH].end)
         .cores(NODES[NORTH].clone(), north)
         .cores(NODES[SOUTH].clone(), south)
+        .spare_nodes(1)
         .proxy()
-        .layout(layout()?))
+        .layout(ZONE_LAYOUT.to_owned()))
 }
 
 fn allowed_cores() -> anyhow::Result<Vec<usize>> {
@@ -91,6 +109,9 @@ fn layout() -> anyhow::Result<String> {
 
 /// Puts a healthy link between the sites. Returns the direction in which each site sends.
 pub(super) fn connect(cluster: &TestCluster) -> [Link; 2] {
+    let (third, others) = (THIRD_SITE_NODE..THIRD_SITE_NODE + 1, 0..THIRD_SITE_NODE);
+    cluster.proxy().add_link(third.clone(), others.clone(), HEALTHY);
+    cluster.proxy().add_link(others, third, HEALTHY);
     [NORTH, SOUTH].map(|site| cluster.proxy().add_link(NODES[site].clone(), NODES[1 - site].clone(), HEALTHY))
 }
 
@@ -120,6 +141,10 @@ pub(super) struct Sites<'a, 'b> {
     pub(super) operator: &'b mut Operator<'a>,
     pub(super) clients: &'b [Mutex<Client<'a>>],
     pub(super) links: [Link; 2],
+    /// The binary under test.
+    pub(super) binary: &'b Path,
+    /// The periods of the record in which requests wait for a node that is stopping or has just failed.
+    pub(super) expected_waits: Vec<Range<Duration>>,
 }
 
 impl Sites<'_, '_> {
@@ -131,13 +156,16 @@ impl Sites<'_, '_> {
         // The measurement of the capacity has overloaded the nodes.
         let _ = application.check_waits();
         for (event, name, minutes) in EVENTS {
-            let tolerance =
-                if event == SiteEvent::Healthy { Tolerance::Nothing } else { Tolerance::RemoteFailures };
+            let tolerance = match event {
+                SiteEvent::Upgrade => Tolerance::Reconnections,
+                SiteEvent::Healthy | SiteEvent::ThirdSite => Tolerance::Nothing,
+                _ => Tolerance::RemoteFailures,
+            };
             recorder.begin(name, tolerance);
             let started_at = Instant::now();
             let link_bytes_before = self.link_bytes();
             let written_bytes_before = application.written_bytes();
-            let catch_up = self.run_event(event, duration * minutes / total_minutes, healthy_rate);
+            let catch_up = self.run_event(event, name, duration * minutes / total_minutes, healthy_rate);
             // The final read also needs the link after a failure.
             self.set_links(HEALTHY);
             let catch_up = catch_up.context(name)?;
@@ -159,7 +187,11 @@ impl Sites<'_, '_> {
         let record = recorder.lock();
         let mut stalls = Vec::new();
         for Sample { end, results, steal_percent, .. } in &record.samples {
-            if results.quantile_ms(0.9) >= ROUND_TRIP.as_millis() as f64 {
+            let is_expected =
+                |period: &Range<Duration>| (period.start..period.end + SAMPLE_INTERVAL).contains(end);
+            if results.quantile_ms(0.9) >= ROUND_TRIP.as_millis() as f64
+                && !self.expected_waits.iter().any(is_expected)
+            {
                 stalls.push(format!("{} ({steal_percent:.0} % steal time)", end.as_secs()));
             }
         }
@@ -185,6 +217,7 @@ impl Sites<'_, '_> {
     fn run_event(
         &mut self,
         event: SiteEvent,
+        name: &'static str,
         duration: Duration,
         healthy_rate: u64,
     ) -> anyhow::Result<Duration> {
@@ -192,22 +225,29 @@ impl Sites<'_, '_> {
         catch_up(&self.operator.cluster)?;
         match event {
             SiteEvent::Healthy | SiteEvent::Destroy => {}
+            SiteEvent::Upgrade => self.upgrade()?,
+            SiteEvent::ThirdSite => self.add_third_site()?,
             SiteEvent::Lossy => self.set_links(LOSSY),
             SiteEvent::Slow => {
                 self.set_links(LinkConditions { bytes_per_second: Some(healthy_rate / 2), ..HEALTHY });
             }
             SiteEvent::OneWay => self.links[NORTH].set(BROKEN),
-            SiteEvent::Broken | SiteEvent::Restart => self.set_links(BROKEN),
+            SiteEvent::Broken | SiteEvent::LoseNode | SiteEvent::Restart => self.set_links(BROKEN),
         }
         self.delete_sessions(event)?;
         sleep(duration / 2);
         match event {
+            SiteEvent::LoseNode => self.kill_node(name)?,
             SiteEvent::Restart => self.restart_south()?,
+            SiteEvent::ThirdSite => self.remove_third_site()?,
             SiteEvent::Destroy => self.destroy_south()?,
             _ => {}
         }
         sleep(duration / 2);
-        if matches!(event, SiteEvent::OneWay | SiteEvent::Broken | SiteEvent::Restart) {
+        if event == SiteEvent::LoseNode {
+            self.restart_node()?;
+        }
+        if matches!(event, SiteEvent::OneWay | SiteEvent::Broken | SiteEvent::LoseNode | SiteEvent::Restart) {
             // The load's subscribers cannot check this, because their failures are tolerated.
             for site in [NORTH, SOUTH] {
                 if let Err(error) = self.check_message(site, site) {
@@ -231,6 +271,88 @@ impl Sites<'_, '_> {
         Ok(time_to_catch_up)
     }
 
+    /// Runs `work`, during which requests may wait for a node.
+    fn expect_waits(&mut self, work: impl FnOnce(&mut Self) -> anyhow::Result<()>) -> anyhow::Result<()> {
+        let Operator { application, recorder, .. } = *self.operator;
+        let waits = application.check_waits();
+        let start = recorder.lock().elapsed();
+        work(self)?;
+        self.expected_waits.push(start..recorder.lock().elapsed());
+        let _ = application.check_waits();
+        waits.unwrap_or_else(|error| recorder.fail(error));
+        Ok(())
+    }
+
+    fn set_has_all_nodes(&self, has_all_nodes: bool) {
+        for site in &self.operator.application.sites {
+            site.has_all_nodes.store(has_all_nodes, Ordering::SeqCst);
+        }
+    }
+
+    /// Applies a layout file, and waits for its transfers.
+    fn apply(&self, layout: &str, options: &str) -> anyhow::Result<()> {
+        let file = self.operator.cluster.layout_file();
+        std::fs::write(&file, layout)?;
+        self.operator.wait_with(&format!("plan apply {}{options}", text(&file)))?;
+        self.operator.wait_with("transfers --watch")
+    }
+
+    /// With the zone layout, a site needs the other one while a node restarts.
+    fn upgrade(&mut self) -> anyhow::Result<()> {
+        self.set_has_all_nodes(false);
+        self.operator.cluster.set_binary(self.binary);
+        self.expect_waits(|sites| sites.operator.restart_all())?;
+        self.operator.deploy();
+        self.set_has_all_nodes(true);
+        self.operator.commit("plan upgrade")?;
+        self.apply(&layout()?, "")
+    }
+
+    fn add_third_site(&mut self) -> anyhow::Result<()> {
+        self.operator.cluster.join_node()?;
+        self.operator.recorder.observe(&self.operator.cluster);
+        let with_site = layout()?.replace("[sites]\n", "[sites]\nwest = { replicas = 1 }\n");
+        self.apply(&format!("{with_site}n5 = {{ site = \"west\" }}\n"), "")?;
+        self.operator.wait_until_healthy()
+    }
+
+    fn remove_third_site(&mut self) -> anyhow::Result<()> {
+        self.apply(&layout()?, " --remove n5 --lower-replicas 4")?;
+        let cluster = &mut self.operator.cluster;
+        ensure!(cluster.wait_for_exit(THIRD_SITE_NODE)? == Some(0), "the removed node has failed");
+        cluster.forget_node(THIRD_SITE_NODE);
+        self.operator.recorder.observe(cluster);
+        Ok(())
+    }
+
+    /// Kills a node of the south. Requests may fail only until its clients have moved to the other one.
+    fn kill_node(&mut self, event_name: &'static str) -> anyhow::Result<()> {
+        let recorder = self.operator.recorder;
+        self.set_has_all_nodes(false);
+        self.expect_waits(|sites| {
+            recorder.begin("Failover to the site's other node", Tolerance::Failures);
+            sites.operator.cluster.kill(NODES[SOUTH].start)?;
+            recorder.observe(&sites.operator.cluster);
+            sleep(super::AFTERMATH);
+            recorder.begin(event_name, Tolerance::RemoteFailures);
+            Ok(())
+        })
+    }
+
+    fn restart_node(&mut self) -> anyhow::Result<()> {
+        self.operator.start(NODES[SOUTH].start, &[])?;
+        self.wait_until_ready(NODES[SOUTH].start)?;
+        self.operator.deploy();
+        self.set_has_all_nodes(true);
+        Ok(())
+    }
+
+    fn wait_until_ready(&self, at: usize) -> anyhow::Result<()> {
+        wait_up_to(STEP_TIMEOUT, "the node is ready without the other site", || {
+            self.operator.cluster.http(at).get("/readyz").is_ok_and(|response| response.status == 200)
+        })
+    }
+
     /// Kills the nodes of the south while its clients have requests in progress.
     fn kill_south(&mut self) -> anyhow::Result<()> {
         self.operator.application.sites[SOUTH].is_running.store(false, Ordering::SeqCst);
@@ -248,11 +370,7 @@ impl Sites<'_, '_> {
         self.kill_south()?;
         let cluster = &mut self.operator.cluster;
         NODES[SOUTH].clone().try_for_each(|at| cluster.restart(at))?;
-        for at in NODES[SOUTH].clone() {
-            gramme_testkit::wait_for("the site is ready without the other one", || {
-                cluster.http(at).get("/readyz").is_ok_and(|response| response.status == 200)
-            })?;
-        }
+        NODES[SOUTH].clone().try_for_each(|at| self.wait_until_ready(at))?;
         self.resume_south();
         Ok(())
     }
@@ -281,8 +399,7 @@ impl Sites<'_, '_> {
     fn rebuild_south(&mut self) -> anyhow::Result<()> {
         self.operator.gramme("plan unsafe-recover n3 n4 --accept-data-loss")?;
         self.operator.cluster.rejoin_from(NODES[SOUTH].start)?;
-        self.operator.wait_with(&format!("plan apply {}", text(&self.operator.cluster.layout_file())))?;
-        self.operator.wait_with("transfers --watch")
+        self.apply(&layout()?, "")
     }
 
     fn connections(&self) -> [Connections<'_>; 2] {
