@@ -17,12 +17,15 @@ use gramme_transport::{CertificateAuthority, Credentials, Role};
 use crate::addresses::HostPort;
 use crate::config::Config;
 use crate::files::{ensure_private, write_private};
+use crate::ring_file::RingFile;
 use crate::time::unix_time;
 
 /// The remaining lifetime at which a certificate is renewed: a third of a year.
 const RENEW_BEFORE_EXPIRY_SECS: u64 = 122 * 86_400;
 /// The interval at which a node checks whether its certificate is due for renewal.
 const RENEWAL_CHECK_INTERVAL: Duration = Duration::from_secs(6 * 3_600);
+/// The maximum number of other nodes' host names in a certificate, which is part of every handshake.
+const MAX_SITE_HOSTS: usize = 100;
 
 /// Reads a PEM file. Errors include the path.
 pub fn read_file(path: &Path) -> anyhow::Result<String> {
@@ -126,10 +129,30 @@ pub fn own_hosts(config: &Config) -> Vec<String> {
     hosts(usable.map(|address| address.host).chain(config.http_allowed_hosts.iter().cloned()))
 }
 
+/// Returns the hosts that the members of this node's site advertise, if clients receive the node's own certificate.
+///
+/// Some Sentinel clients verify every node against the name of one.
+fn site_hosts(config: &Config) -> Vec<String> {
+    let is_presented = config.tls_cert_file == config.cert_file && (config.http_tls || config.redis_tls);
+    let (true, Ok(local_id), Ok(RingFile { ring, .. })) =
+        (is_presented, node_id(config), RingFile::read(&config.ring_file))
+    else {
+        return Vec::new();
+    };
+    let site = ring.layout.member(local_id).map_or("", |member| &member.site);
+    let is_at_site = |node| ring.layout.member(node).is_some_and(|member| member.site == site);
+    let addresses =
+        ring.addresses.iter().filter(|(node, _)| is_at_site(*node)).flat_map(|(_, addresses)| addresses);
+    let names = addresses.filter_map(|address| Some(HostPort::parse(address)?.host));
+    // One name that a certificate cannot hold would make every renewal fail.
+    hosts(names.filter(|host| host.is_ascii()).take(MAX_SITE_HOSTS))
+}
+
 /// Replaces the node's certificate with a new one for the same private key.
 pub fn renew(config: &Config) -> anyhow::Result<()> {
     let key = read_file(&config.key_file)?;
-    let issue = || anyhow::Ok(load_ca(config)?.renew_node(&key, &own_hosts(config))?);
+    let names = hosts(own_hosts(config).into_iter().chain(site_hosts(config)));
+    let issue = || anyhow::Ok(load_ca(config)?.renew_node(&key, &names)?);
     let mut issued = issue()?;
     // Nodes recognize a renewal by its later expiry, which has a resolution of one second.
     if certificate_expiry(issued.certificate.as_bytes())? == not_after(config)? {
@@ -158,28 +181,36 @@ pub fn rotate_ca(config: &Config) -> anyhow::Result<()> {
 
 /// Removes all CA certificates except the newest from the node's trust file.
 pub fn drop_old_cas(config: &Config) -> anyhow::Result<()> {
+    // The node would be isolated if its own certificate was not issued by the newest CA.
+    write_private(&config.ca_file, newest_ca_if_issuer(config)?.as_bytes())
+}
+
+/// Returns the newest CA certificate. Fails unless that CA has issued the node's certificate.
+fn newest_ca_if_issuer(config: &Config) -> anyhow::Result<String> {
     const END: &str = "-----END CERTIFICATE-----\n";
     let all = read_file(&config.ca_file)?;
     let first = all.split_inclusive(END).next().unwrap_or_default();
-    // The node would be isolated if its own certificate was not issued by the newest CA.
     let cert = read_file(&config.cert_file)?;
     let key = read_file(&config.key_file)?;
     Credentials::from_pem(first.as_bytes(), cert.as_bytes(), key.as_bytes())?
         .verify()
         .context("this node's certificate was issued by the old CA; run `gramme certificate renew` first")?;
-    write_private(&config.ca_file, first.as_bytes())
+    Ok(first.to_owned())
 }
 
-/// Renews the node's certificate if it expires soon or lacks one of the node's host names.
+/// Renews the node's certificate if it expires soon or lacks a host name of the node or its site.
 ///
 /// If renewal fails, the current certificate stays in use.
 pub(crate) fn renew_if_due(config: &Config, now: Duration) {
     // The caller that needs the certificate reports the error.
     let Ok(credentials) = read(config) else { return };
     let remaining_secs = credentials.not_after().saturating_sub(now.as_secs());
+    let lacks_any = |hosts: Vec<String>| hosts.iter().any(|host| !credentials.is_valid_for_host(host));
+    // During a rotation, the other nodes may not trust the new CA yet.
     let hosts_changed = || {
         config.ca_key_file.exists()
-            && own_hosts(config).iter().any(|host| !credentials.is_valid_for_host(host))
+            && (lacks_any(own_hosts(config))
+                || lacks_any(site_hosts(config)) && newest_ca_if_issuer(config).is_ok())
     };
     if remaining_secs > RENEW_BEFORE_EXPIRY_SECS && !hosts_changed() {
         return;
@@ -206,14 +237,17 @@ pub struct CertRenewer {
     modified: [Option<SystemTime>; 4],
     /// The Unix time of the last check for whether the node's certificate is due for renewal.
     last_check: Duration,
+    /// The modification time of the ring file at that check.
+    ring_modified: Option<SystemTime>,
 }
 
 impl CertRenewer {
     /// Creates the certificate renewer at node startup, and renews the certificate if it is due.
     pub fn new(config: &Config) -> Self {
         let now = unix_time();
+        let ring_modified = modified_at(&config.ring_file);
         renew_if_due(config, now);
-        Self { modified: modified(config), last_check: now }
+        Self { modified: modified(config), last_check: now, ring_modified }
     }
 
     /// Renews the certificate if it is due, and returns `true` if any certificate file changed since the last
@@ -225,8 +259,10 @@ impl CertRenewer {
     }
 
     fn poll_at(&mut self, config: &Config, now: Duration) -> bool {
-        if now.abs_diff(self.last_check) > RENEWAL_CHECK_INTERVAL {
+        let ring_modified = modified_at(&config.ring_file);
+        if now.abs_diff(self.last_check) > RENEWAL_CHECK_INTERVAL || ring_modified != self.ring_modified {
             self.last_check = now;
+            self.ring_modified = ring_modified;
             renew_if_due(config, now);
         }
         let before = std::mem::replace(&mut self.modified, modified(config));
@@ -236,12 +272,19 @@ impl CertRenewer {
 
 fn modified(config: &Config) -> [Option<SystemTime>; 4] {
     [&config.cert_file, &config.ca_file, &config.tls_cert_file, &config.tls_key_file]
-        .map(|path| fs::metadata(path).and_then(|metadata| metadata.modified()).ok())
+        .map(|path| modified_at(path))
+}
+
+fn modified_at(path: &Path) -> Option<SystemTime> {
+    fs::metadata(path).and_then(|metadata| metadata.modified()).ok()
 }
 
 #[cfg(test)]
 mod tests {
+    use gramme_ring::{Member, PlanRequest, Site, plan};
+
     use super::*;
+    use crate::bootstrap::initial_ring;
 
     #[test]
     fn files_saved_on_windows_are_accepted() {
@@ -264,11 +307,11 @@ mod tests {
         assert_eq!(fs::read_to_string(&config.ca_file).unwrap(), ca.certificate());
     }
 
-    #[test]
-    fn running_node_renews_certificate_before_expiry() {
-        let directory = tempfile::tempdir().unwrap();
-        let file = directory.path().join("gramme.toml");
-        fs::write(&file, "http_addr = \"127.0.0.1:1\"\nquic_addr = \"127.0.0.1:2\"\n").unwrap();
+    /// Creates the files of a node with the CA key, except for its ring file.
+    fn new_node(directory: &Path) -> Config {
+        let file = directory.join("gramme.toml");
+        fs::write(&file, "http_addr = \"127.0.0.1:1\"\nquic_addr = \"127.0.0.1:2\"\nhttp_tls = true\n")
+            .unwrap();
         let config = Config::load(&file, &[], |_| None).unwrap();
         let ca = CertificateAuthority::create("test").unwrap();
         let issued = ca.issue_node(&own_hosts(&config)).unwrap();
@@ -280,6 +323,50 @@ mod tests {
         ] {
             write_private(path, pem.as_bytes()).unwrap();
         }
+        config
+    }
+
+    /// Writes a ring file in which the node shares the north with `north.example`, and not with `south.example`.
+    fn write_sites(config: &Config) {
+        let ids = [node_id(config).unwrap(), NodeId(1), NodeId(2)];
+        let members =
+            ids.iter().zip(["north", "north", "south"]).map(|(id, site)| Member::new(*id).with_site(site));
+        let members = Vec::from_iter(members);
+        let sites = [Site::new("north", 2), Site::new("south", 1)];
+        let layout = plan(&PlanRequest::new(&members, 3, 1).with_sites(&sites)).unwrap().layout;
+        let addresses = vec![
+            (ids[1], vec!["north.example:7098".to_owned(), "nörd.example:7098".to_owned()]),
+            (ids[2], vec!["south.example:7098".to_owned()]),
+        ];
+        initial_ring("test", addresses, layout).write(&config.ring_file).unwrap();
+    }
+
+    #[test]
+    fn running_node_adds_the_hosts_of_its_site() {
+        let directory = tempfile::tempdir().unwrap();
+        let config = new_node(directory.path());
+        let mut renewer = CertRenewer::new(&config);
+        write_sites(&config);
+        assert!(renewer.poll(&config));
+        let credentials = read(&config).unwrap();
+        assert!(credentials.is_valid_for_host("north.example") && credentials.is_valid_for_host("localhost"));
+        assert!(!credentials.is_valid_for_host("south.example"));
+    }
+
+    #[test]
+    fn new_member_does_not_advance_a_rotation() {
+        let directory = tempfile::tempdir().unwrap();
+        let config = new_node(directory.path());
+        rotate_ca(&config).unwrap();
+        let mut renewer = CertRenewer::new(&config);
+        write_sites(&config);
+        assert!(!renewer.poll(&config));
+    }
+
+    #[test]
+    fn running_node_renews_certificate_before_expiry() {
+        let directory = tempfile::tempdir().unwrap();
+        let config = new_node(directory.path());
         let mut renewer = CertRenewer::new(&config);
         let first_expiry = not_after(&config).unwrap();
         let after_days = |days: u64| unix_time() + Duration::from_secs(days * 86_400);

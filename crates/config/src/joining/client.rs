@@ -25,8 +25,10 @@ use crate::{certificates, removal, supported_version};
 
 /// The interval at which a node without a cluster checks for a join token or a ring file.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// The time after which a rejected token is tried again. Its issuer may have been upgraded or repaired by then.
-const REJECTED_TOKEN_DELAY: Duration = Duration::from_secs(3_600);
+/// The time after which a rejected token is first tried again. Its issuer may be reachable, upgraded or repaired by then.
+const MIN_REJECTED_TOKEN_DELAY: Duration = Duration::from_secs(30);
+/// The limit up to which that time doubles.
+const MAX_REJECTED_TOKEN_DELAY: Duration = Duration::from_secs(3_600);
 
 /// Returns `true` if this node has a ring file and was not removed from its cluster.
 pub fn belongs_to_cluster(config: &Config) -> bool {
@@ -49,6 +51,7 @@ pub fn wait_for_cluster(config: &Config, token: &Path) -> anyhow::Result<()> {
     let mut last_error = String::new();
     let mut rejected_token = String::new();
     let mut retry_at = Instant::now();
+    let mut delay = MIN_REJECTED_TOKEN_DELAY;
     while !(belongs_to_cluster(config) && Store::exists(&config.data_dir)) {
         let joined = match gramme_text::read_credentials(token) {
             Err(error) if error.kind() == ErrorKind::NotFound => None,
@@ -59,7 +62,8 @@ pub fn wait_for_cluster(config: &Config, token: &Path) -> anyhow::Result<()> {
                 Err(error) if error.is::<JoinError>() => {
                     tracing::warn!(token_file = %token.display(), "cannot join the cluster; waiting for a new join token: {error:#}");
                     rejected_token = text;
-                    retry_at = Instant::now() + REJECTED_TOKEN_DELAY;
+                    retry_at = Instant::now() + delay;
+                    delay = MAX_REJECTED_TOKEN_DELAY.min(2 * delay);
                     None
                 }
                 joined => Some(joined),
