@@ -66,7 +66,7 @@ fn site_of_one_node_lists_keys_after_isolated_restart() -> anyhow::Result<()> {
     cluster.kill(0)?;
     cluster.kill(1)?;
     cluster.restart(1)?;
-    south.wait_until_ready()?;
+    south.wait_for_status("the node serves alone", |status| status.ready)?;
 
     RawClient::connect(cluster.redis(1))?.expect("KEYS *\nINCR b\nDBSIZE", "*1|$1|a|:1|:2|")?;
     ensure!(south.index_page(&format!("{index}/keys?eq=open"))?.items.len() == 1);
@@ -80,7 +80,7 @@ fn collectors_lose_no_increment_of_other_site() -> anyhow::Result<()> {
     let cluster = TestCluster::builder(4).proxy().layout(TWO_SITES.to_owned()).start()?;
     let [mut north, mut south] =
         [RawClient::connect(cluster.redis(0))?, RawClient::connect(cluster.redis(2))?];
-    south.query("HINCRBY pulls image 5\nZINCRBY trends news 8\nSADD tags a\nSETBIT days 0 1")?;
+    south.query("HINCRBY pulls image 5\nZINCRBY trends 8 news\nSADD tags a\nSETBIT days 0 1")?;
     north.query("SADD more b\nSETBIT today 1 1")?;
     cluster.admin(2, &["status", "--wait"])?;
     cluster.separate(&[2, 3], BLOCKED);
@@ -88,7 +88,7 @@ fn collectors_lose_no_increment_of_other_site() -> anyhow::Result<()> {
         cluster.http(at).wait_until_peers_down(2)?;
     }
     south.query(
-        "HINCRBY pulls image 2\nZINCRBY trends news 1\nZINCRBY trends sports 3\nSADD tags c\nSETBIT days 2 1",
+        "HINCRBY pulls image 2\nZINCRBY trends 1 news\nZINCRBY trends 3 sports\nSADD tags c\nSETBIT days 2 1",
     )?;
     north.expect("RENAME pulls claimed\nHGET claimed image", "+OK|$1|5|")?;
     north.expect(
