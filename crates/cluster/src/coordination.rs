@@ -95,6 +95,15 @@ pub struct Route {
     /// Whether the node may not know that this one would run the puts from its zone: this node reaches no member there, or the
     /// node has yet to acknowledge a claim that covers the zone.
     pub ignores_claim: bool,
+    /// The time at which the path last ceased to be `None`.
+    pub returned_at: Option<Instant>,
+}
+
+impl Route {
+    /// Returns `true` if the node was unreachable so recently that a relay may only have connected to it first.
+    pub(crate) fn is_returning(self, now: Instant) -> bool {
+        self.returned_at.is_some_and(|at| now.since(at) < RELAY_TIMEOUT_US)
+    }
 }
 
 /// A state that a peer was asked to acknowledge.
@@ -406,6 +415,9 @@ impl Coordination {
             let phase = phase.unwrap_or(link.route.phase);
             let phase = if is_lossy { phase.max(Phase::Degraded) } else { phase };
             self.has_changed |= (path, phase) != (link.route.path, link.route.phase);
+            if link.route.path == Path::None && path != Path::None {
+                link.route.returned_at = Some(now);
+            }
             link.route = Route { path, phase, claim, layout, covers_zone, ..link.route };
         }
         self.update_phase(cx, is_eligible, peers.is_degraded(cx.local_id()));

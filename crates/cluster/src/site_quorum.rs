@@ -263,17 +263,20 @@ impl SiteView<'_> {
             return (Outlook::Ready, 0);
         }
         let is_excused = |state| matches!(state, OwnerState::Excused | OwnerState::Slow { is_excused: true });
-        let may_be_lowered = |quorum| quorum == Quorum::Majority || owners.required(quorum) <= usable;
-        let is_half = usable > 0
-            && 2 * usable == owners.size
-            && may_be_lowered(self.spec.quorum)
-            && may_be_lowered(self.spec.primaries);
-        if is_half && usable + count(is_excused) == states.len() {
+        let is_half = |replying: usize| {
+            let may_be_lowered = |quorum| quorum == Quorum::Majority || owners.required(quorum) <= replying;
+            replying > 0
+                && 2 * replying == owners.size
+                && replying + count(is_excused) == states.len()
+                && may_be_lowered(self.spec.quorum)
+                && may_be_lowered(self.spec.primaries)
+        };
+        if is_half(usable) {
             let excused = states.iter().filter(|(_, state)| is_excused(*state));
             return (Outlook::Ready, mask(excused.map(|(index, _)| *index)));
         }
         let outlook = match () {
-            () if suspect > 0 && has_quorum(usable + suspect) => Outlook::Undecided,
+            () if suspect > 0 && (has_quorum(usable + suspect) || is_half(usable + suspect)) => Outlook::Undecided,
             () if has_quorum(usable + slow) => Outlook::Slow,
             () => Outlook::Unavailable,
         };
@@ -284,11 +287,12 @@ impl SiteView<'_> {
         let Self { cluster, now, .. } = *self;
         let link = cluster.link(owner);
         if !link.is_alive() {
-            return match cluster.coordination.route(owner).path {
+            let route = cluster.coordination.route(owner);
+            return match route.path {
                 _ if planted!(ExcuseSuspectOwner) => OwnerState::Excused,
                 Path::None => OwnerState::Excused,
-                Path::Via(_) => OwnerState::Unusable,
-                Path::Direct | Path::Unknown => OwnerState::Suspect,
+                Path::Via(_) if !route.is_returning(now) => OwnerState::Unusable,
+                Path::Direct | Path::Via(_) | Path::Unknown => OwnerState::Suspect,
             };
         }
         let is_eligible = if link.is_local() {

@@ -182,7 +182,7 @@ impl fmt::Display for QuorumNotMet {
         // A request fails as soon as success is impossible, so responses may still be in flight.
         write!(f, "{} required, {} responded", self.required, self.responded.len())?;
         if self.responded.len() >= usize::from(self.required) {
-            write!(f, ", but the requirement for primaries, zones or durability was not met")?;
+            write!(f, ", but the requirement for primaries, zones, sites or durability was not met")?;
         }
         for (node, error) in &self.failed {
             match self.names.iter().find(|named| named.id == *node) {

@@ -201,7 +201,7 @@ impl GlobalStep<'_> {
         }
         self.record_heartbeat(from, heartbeat);
         if peer_lost_data {
-            self.for_each_shard(|cluster, shard| shard.on_peer_data_loss(cluster));
+            self.for_each_shard(|cluster, shard| shard.on_peer_data_loss(cluster, from));
         }
         if has_lost {
             // This node's recent replies no longer count, and all recovery progress is invalid.

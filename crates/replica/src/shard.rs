@@ -552,10 +552,10 @@ impl Shard {
         }
     }
 
-    /// Schedules anti-entropy exchanges after another node lost data or was removed.
-    pub(crate) fn on_peer_data_loss(&mut self, cluster: &ClusterState) {
+    /// Schedules anti-entropy exchanges after `peer` has lost data.
+    pub(crate) fn on_peer_data_loss(&mut self, cluster: &ClusterState, peer: NodeId) {
         let Self { cx, store, anti_entropy, .. } = self;
-        anti_entropy.on_peer_data_loss(&mut ShardContext { cx, cluster, store });
+        anti_entropy.on_peer_data_loss(&mut ShardContext { cx, cluster, store }, Some(peer));
     }
 
     /// Discards this node's own quorum replies and its recovery progress after a local data loss.
@@ -613,7 +613,7 @@ impl Shard {
         anti_entropy.on_layout(local, changed);
         if has_removed_node {
             local.cx.transit.retain_peers(|peer| !cluster.map.layout().is_removed(peer));
-            anti_entropy.on_peer_data_loss(local);
+            anti_entropy.on_peer_data_loss(local, None);
         }
         coordinator.on_layout(local, changed);
     }

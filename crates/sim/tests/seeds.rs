@@ -152,6 +152,24 @@ fn regression_seeds_of_transactions_are_linearizable() {
 
 #[test]
 #[ignore = "slow; run by `cargo xtask test --full`"]
+fn regression_seeds_of_sites_serve_alone() {
+    let found = [
+        // A site could no longer do without a node with a hung disk, because a node at another site had lost its data.
+        7_100_589,
+        // A restarted node read from another site, because it had yet to connect to the other node of its own.
+        7_100_745,
+        // A listing failed, because a witness had connected to a restarted owner first.
+        7_101_101, 7_101_307,
+    ];
+    for seed in found {
+        let settings = Settings { only_phase: Some(Phase::Sites), ..Settings::from_seed(seed, 5_000) };
+        let result = run_and_check(settings);
+        assert!(result.violations.is_empty(), "{:?}\nreplay: {}", result.violations, settings.command());
+    }
+}
+
+#[test]
+#[ignore = "slow; run by `cargo xtask test --full`"]
 fn same_seed_gives_same_trace() {
     let trace = |seed| run_and_check(Settings::from_seed(seed, OPERATIONS)).trace;
     assert_eq!(trace(7), trace(7));

@@ -24,7 +24,7 @@ struct MissedWrites {
 #[derive(Debug, Default)]
 pub(super) struct LagTracker {
     missed: BTreeMap<NodeId, MissedWrites>,
-    /// The peers whose data was compared after `reset_at`.
+    /// The peers whose data was compared after the last reset that has affected them.
     compared: BTreeSet<NodeId>,
     reset_at: Instant,
 }
@@ -48,9 +48,9 @@ impl LagTracker {
         }
     }
 
-    /// Makes the lag of all peers unknown.
-    pub(super) fn reset(&mut self, now: Instant) {
-        self.compared.clear();
+    /// Makes the lag of all peers unknown, except for those that are `unaffected`.
+    pub(super) fn reset(&mut self, now: Instant, unaffected: impl Fn(NodeId) -> bool) {
+        self.compared.retain(|peer| unaffected(*peer));
         self.reset_at = now;
     }
 
@@ -76,7 +76,7 @@ mod tests {
         assert_eq!(lag.synced_until(PEER, NOW), Some(Instant(20)));
         lag.record_sync(PEER, Instant(40));
         assert_eq!(lag.synced_until(PEER, NOW), Some(NOW));
-        lag.reset(Instant(60));
+        lag.reset(Instant(60), |_| false);
         lag.record_sync(PEER, Instant(50));
         assert_eq!(lag.synced_until(PEER, NOW), None);
     }

@@ -187,11 +187,14 @@ impl AntiEntropy {
         self.set_timer(local.cx);
     }
 
-    /// Schedules exchanges with all peers after a member lost data or was removed.
+    /// Schedules exchanges with all peers after the member `lost` has lost data, or with `None`, after one was removed.
     ///
     /// Hints may have been lost with that member, so their owners may be missing writes without knowing it.
-    pub fn on_peer_data_loss(&mut self, local: &mut ShardContext<'_>) {
-        self.lag.reset(local.cx.now.monotonic);
+    pub fn on_peer_data_loss(&mut self, local: &mut ShardContext<'_>, lost: Option<NodeId>) {
+        // A node with a hung disk finishes no exchange, and its site could not do without it while its lag there is unknown.
+        let is_local = |node| local.cluster.link(node).is_at_local_site();
+        let is_remote = local.cluster.map.layout().has_sites() && lost.is_some_and(|lost| !is_local(lost));
+        self.lag.reset(local.cx.now.monotonic, |peer| is_remote && is_local(peer));
         for peer in self.peers.values_mut() {
             peer.mark_stale(local.cx.now.monotonic);
         }

@@ -99,20 +99,25 @@ impl Cluster {
     /// Restores the speed of all disks and links, which then work off their backlogs.
     pub(super) fn end_slowdowns(&mut self) {
         for node in 0..self.members() {
-            let this = &mut self.nodes[node];
-            let slowdown = this.slowdown.take();
-            if matches!(slowdown, Some(Slowdown::Syncs { .. })) && this.disk.is_syncing {
-                // The new number cancels the completion that is already scheduled.
-                this.disk.sync += 1;
-                let event = Event::Synced { node, run_id: this.run_id, sync: this.disk.sync };
-                self.schedule(1_000, event);
-            }
-            for pool in 0..READER_THREADS.len() {
-                self.start_reads(node, pool);
-            }
+            self.restore_disk_speed(node);
             for other in 0..node {
                 self.network.configure_links(node, other, LinkConfig::default());
             }
+        }
+    }
+
+    /// Ends the slowdown of `node`, without changing its links.
+    pub(super) fn restore_disk_speed(&mut self, node: usize) {
+        let this = &mut self.nodes[node];
+        let slowdown = this.slowdown.take();
+        if matches!(slowdown, Some(Slowdown::Syncs { .. })) && this.disk.is_syncing {
+            // The new number cancels the completion that is already scheduled.
+            this.disk.sync += 1;
+            let event = Event::Synced { node, run_id: this.run_id, sync: this.disk.sync };
+            self.schedule(1_000, event);
+        }
+        for pool in 0..READER_THREADS.len() {
+            self.start_reads(node, pool);
         }
     }
 

@@ -2,7 +2,7 @@
 
 use gramme_api::{ClientGet, ClientRequest, LWW_TYPE, Response};
 use gramme_base::planted;
-use gramme_object::limits;
+use gramme_object::{Key, limits};
 use gramme_quorum::{GetOptions, PutError, Quorum};
 use gramme_replica::Replica;
 use gramme_ring::{NodeId, PartitionId};
@@ -17,6 +17,7 @@ use crate::clients::{self, OpKind};
 use crate::event::Event;
 use crate::fault::Fault;
 use crate::history::RuntimeViolation;
+use crate::settings::partitioner;
 
 /// The time by which a response may exceed its request's timeout, in microseconds. Simulated timers are
 /// exact.
@@ -185,17 +186,15 @@ impl Cluster {
             // Owners change in these runs, and only the nodes track the current owners.
             return;
         }
-        let owned =
-            self.layout.partitions().filter(|id| self.layout.replica_index(*id, self.id(node)).is_some());
-        let recovering =
-            self.nodes[node].replica.as_ref().map(|replica| replica.stats().partitions_recovering);
-        if recovering != Some(owned.count() as u64) {
+        let Some(replica) = &self.nodes[node].replica else { return };
+        let layout = replica.layout();
+        let owns = |partition| layout.replica_index(partition, self.id(node)).is_some();
+        if replica.stats().partitions_recovering != layout.partitions().filter(|id| owns(*id)).count() as u64 {
             // Only some partitions are affected, for example by a corrupt row.
             return;
         }
-        let Some(number) = self.history.keys.iter().position(|key| key.owners.contains(&node)) else {
-            return;
-        };
+        let is_owned = |key: &Key| owns(layout.partition_of(partitioner().hash(key.partition_key())));
+        let Some(number) = self.keys.iter().position(|state| is_owned(&state.key)) else { return };
         let key = self.keys[number].key.clone();
         let request_id = self.new_request_id();
         let r = Quorum::All;

@@ -246,7 +246,7 @@ impl SitesCheck {
                 self.workload.end_exemption(node, self.cluster.now + 2 * TRANSITION_US);
             }
             Disturbance::Fault(SiteFault::SlowDisk(node)) => {
-                self.cluster.end_slowdowns();
+                self.cluster.restore_disk_speed(node);
                 self.workload.end_exemption(node, self.cluster.now + DEGRADATION_US);
             }
         }
