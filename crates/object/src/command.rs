@@ -96,6 +96,9 @@ pub enum Command {
     /// Adds to the score of a member of a sorted set. A new member starts at 0. Replies with the new score, or with
     /// none if the condition is not met.
     IncrementScore { member: Bytes, by: Score, condition: ScoreCondition },
+    /// Gives members of a sorted set new scores, by multiplying the old ones by `weight` and adding the rest. Concurrent
+    /// increments are kept. Replies with 1.
+    WeighScores { weight: Score, members: Arc<[(Bytes, Score)]> },
     /// Removes members from a sorted set. Replies with the number of members that existed.
     RemoveScores(Arc<[Bytes]>),
     /// Removes a range of members from a sorted set, and replies with their number. Concurrent additions are kept.
@@ -201,6 +204,7 @@ gramme_base::enums! {
         MergeHyperLogLog(other) = 25,
         Fold { removed_by_ms } = 26 => SECOND,
         MergeBitmap(other) = 27 => SECOND,
+        WeighScores { weight, members } = 28 => SECOND,
         TestNext = 255 => TEST_NEXT,
     }
     Reply {
@@ -299,7 +303,7 @@ impl Command {
             | Self::AddToHyperLogLog(names) => {
                 names.iter().map(|name| name.len() + MIN_ELEMENT_OVERHEAD_BYTES).sum()
             }
-            Self::SetScores { members, .. } => {
+            Self::SetScores { members, .. } | Self::WeighScores { members, .. } => {
                 members.iter().map(|(name, _)| name.len() + MIN_ELEMENT_OVERHEAD_BYTES + SCORE_BYTES).sum()
             }
             Self::IncrementScore { member, .. } => member.len() + SCORE_BYTES,
@@ -315,7 +319,7 @@ impl Command {
     pub fn listed_members(&self) -> usize {
         match self {
             Self::SetFields(fields) => fields.len(),
-            Self::SetScores { members, .. } => members.len(),
+            Self::SetScores { members, .. } | Self::WeighScores { members, .. } => members.len(),
             Self::AddMembers(names)
             | Self::RemoveFields(names)
             | Self::RemoveMembers(names)
@@ -374,6 +378,7 @@ impl Command {
                 can_grow: true,
                 ..SORTED_SET
             },
+            Self::WeighScores { .. } => Attributes { can_grow: true, ..SORTED_SET },
             Self::RemoveScores(_) | Self::RemoveScoreRange(_) => SORTED_SET,
             Self::PopScores { .. } => Attributes { returns_string: true, ..SORTED_SET },
         }

@@ -44,6 +44,7 @@ impl Flow {
             | Command::Append(_)
             | Command::SetRange { .. }
             | Command::SetScores { .. }
+            | Command::WeighScores { .. }
             | Command::BitFields(_)
             | Command::AddToHyperLogLog(_)
             | Command::MergeHyperLogLog(_)

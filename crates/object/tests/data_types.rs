@@ -215,6 +215,21 @@ fn play_on(mut replicas: Replicas, steps: &str) -> Replicas {
             }
             // Leaves a replica with the state of another.
             Some(("forget", from)) => replicas.objects[number(at)] = replicas.objects[number(from)].clone(),
+            // Multiplies the score of `z1`, and adds to it, as `ZUNIONSTORE` does.
+            Some(("weigh", numbers)) => {
+                let (weight, added) = numbers.split_once(' ').expect("two numbers");
+                let visible = render_visible(&replicas.objects[number(at)], replicas.now);
+                let old = visible
+                    .split(' ')
+                    .find_map(|pair| pair.strip_prefix("z1="))
+                    .map_or(0.0, |old| score(old).get());
+                let sum = Score::new(old * score(weight).get() + score(added).get()).unwrap_or_default();
+                let weigh =
+                    Command::WeighScores { weight: score(weight), members: [("z1".into(), sum)].into() };
+                replicas.run(number(at), &[weigh]).expect("write is within the limits");
+                let visible = render_visible(&replicas.objects[number(at)], replicas.now);
+                assert_eq!(visible.split(' ').next(), Some(&*format!("z1={}", sum.get())), "{steps}");
+            }
             Some(("merge", from)) => {
                 let other = replicas.objects[number(from)].clone();
                 replicas.objects[number(at)].merge(&other);
@@ -1026,6 +1041,13 @@ fn delete_keeps_only_unobserved_increments_and_their_expiry() {
         ("0 incr 0,1 merge 0,1 del,0 incr 0,0 merge 1,0 incrby -1", "value=0"),
         // A restarted node may lack its own last increments.
         ("0 incr 1,1 merge 0,0 incr 1,2 merge 0,0 forget 1,0 restart now,0 hdel 1", "f1=1"),
+        // A reset of a float keeps them too.
+        ("0 set 1.5,1 merge 0,0 float 0 2,1 getset0", "value=2"),
+        // An earlier expiry time applies to a new key only for the sake of a count.
+        ("0 hset 1 a,1 merge 0,0 expire 50,1 del,1 hset 2 b", "f2=b"),
+        ("0 incr 1,1 merge 0,0 persist,1 del,1 hset 2 b,1 expire 50", "f2=b ~=150"),
+        ("0 incr 0,1 merge 0,0 expire 50,1 del,1 incr 0", "value=1"),
+        ("0 incr 1,0 expire 50,1 del,1 hset 2 b", "f1=1 f2=b ~=150"),
         // Another type replaces the hidden counts.
         ("0 incr 1,1 merge 0,1 del,1 incr 0", "value=1"),
         ("0 incr 1,1 merge 0,1 del,1 sadd 1", "m1=0"),
@@ -1033,6 +1055,65 @@ fn delete_keeps_only_unobserved_increments_and_their_expiry() {
         for start in [play(""), with_patches()] {
             assert_eq!(render_visible(&play_on(start, steps).merged(), 100), expected, "{steps}");
         }
+    }
+}
+
+#[test]
+fn weighed_scores_keep_concurrent_changes() {
+    let both = ["0 zincr 1 8", "1 zincr 1 8", "0 zadd 1 8", "1 zadd 1 6,0 merge 1,0 zincr 1 2"];
+    for (starts, steps, expected) in [
+        (&both[..], "0 weigh 1 10,1 weigh 1 1", "z1=19"),
+        (&both, "0 weigh 1 10,1 weigh 0.5 0", "z1=14"),
+        (&both, "0 weigh 1 1,1 zpopmin", "z1=1"),
+        (&both, "0 weigh 0.5 0,1 weigh 0.5 0", "z1=4"),
+        (&both, "0 zincr 1 100,0 weigh 0.5 0,1 weigh 0.5 0", "z1=54"),
+        (&both, "0 weigh 0.5 0,0 weigh 0.5 0,1 zincr 1 1,0 weigh 0.5 0", "z1=2"),
+        (&both, "0 zadd 1 100,1 weigh 0.5 0", "z1=100"),
+        (&both, "0 del,1 weigh 0.5 0", ""),
+        (&both[..2], "0 zrem 1,1 weigh 0.5 0", ""),
+        (&both[..2], "1 weigh 0.5 0,0 zpopmin,1 zincr 1 3", "z1=3"),
+    ] {
+        for (start, replicas) in starts.iter().flat_map(|start| [(start, play("")), (start, with_patches())])
+        {
+            let steps = format!("{start},0 merge 1,1 merge 0,{steps}");
+            assert_eq!(render_visible(&play_on(replicas, &steps).merged(), 100), expected, "{steps}");
+        }
+    }
+}
+
+/// Each step asserts the score that Redis computes.
+#[test]
+fn successive_weights_round_like_a_single_number() {
+    let mut rng = StdRng::seed_from_u64(1);
+    let weights = ["1", "0.5", "0.9", "0.3", "0", "-1.7", "3", "1e-40", "1e300"];
+    let amounts = ["0", "0", "0.1", "-7", "1e17"];
+    for run in 0..60 {
+        let step = |_| {
+            let at = rng.random_range(0..3);
+            let (weight, amount) = (weights[rng.random_range(0..9)], amounts[rng.random_range(0..5)]);
+            let other =
+                ["zadd 1 3.3", "zincr 1 0.7", "zincr 1 5", "restart now", "zrem 1"][rng.random_range(0..5)];
+            format!("{at} merge {},{at} {other},{at} weigh {weight} {amount},", rng.random_range(0..3))
+        };
+        let replicas = [play(""), with_patches(), play_in_first_version("")][run % 3].clone();
+        play_on(Replicas { max_bytes: Some(1 << 20), ..replicas }, &(0..12).map(step).collect::<String>());
+    }
+}
+
+#[test]
+fn node_that_leaves_folds_to_another_drops_its_hidden_counts() {
+    let mut replicas = Replicas {
+        max_bytes: Some(1 << 20),
+        keeps_several_bases: true,
+        absorb_percent: PatchPolicy::DEFAULT.absorb_percent,
+        ..with_patches()
+    };
+    for round in 0..100_i32 {
+        let add = |member| Command::increment_score(format!("{round}-{member}").into(), Score::from(round));
+        replicas.run(1, &Vec::from_iter((0..20).map(add))).expect("write is within the limits");
+        replicas = play_on(replicas, &format!("0 merge 1,0 ztrim {},1 merge 0", round - 10));
+        let bytes = replicas.merged().encode().len();
+        assert!(bytes < 60_000, "{bytes} bytes for 200 members in round {round}");
     }
 }
 
@@ -1078,8 +1159,12 @@ fn key_that_another_node_has_kept_alive_keeps_its_contents() {
         ("1 del,1 hset 3 b,0 wait 6,0 hset 4 c", "f3=b f4=c"),
         // The key has not been alive throughout, or was deleted.
         ("1 hset 3 b,0 wait 6,0 hset 4 c", "f4=c"),
+        ("1 expire 500,0 del,0 wait 6,0 hset 4 c", "f4=c"),
+        ("1 expire 500,0 del,0 wait 6,0 del", ""),
+        ("1 expire 500,0 wait 6,0 del", ""),
+        ("1 expire 500,0 hdel 1,0 hdel 2,0 wait 6,0 incr 2", "f2=1"),
         ("0 expire 500,1 merge 0,0 expire 1,1 hset 3 b,0 wait 6,0 hset 4 c", "f4=c"),
-        ("0 hdel 2,1 merge 0,1 expire 500,0 del,0 hset 4 b,0 expire 1,0 wait 6,0 hset 4 c", "f4=c ~=600"),
+        ("0 hdel 2,1 merge 0,1 expire 500,0 del,0 hset 3 b,0 expire 1,0 wait 6,0 hset 4 c", "f4=c"),
     ] {
         for replicas in [play(""), with_patches()] {
             let replicas = play_on(replicas, &format!("{start}{steps}"));
@@ -1087,6 +1172,8 @@ fn key_that_another_node_has_kept_alive_keeps_its_contents() {
             assert_eq!(visible, expected, "{steps}");
         }
     }
+    let collected = play("1 incr 0,1 expire 5,0 merge 1,1 expire 500,0 getdel,0 wait 6,0 incr 0");
+    assert_eq!(render_visible(&collected.merged(), 106), "value=1");
     let overwritten = play("0 incr 0,0 expire 5,1 merge 0,1 set 7,0 wait 6,0 incr 0");
     assert_eq!(render_visible(&overwritten.merged(), 106), "value=8");
 }
@@ -1096,13 +1183,14 @@ fn encoding_of_removals_matches_golden_file() {
     let steps =
         "0 incr 1,0 expire 1,0 wait 2,0 incr 1,0 incr 2,1 merge 0,1 del,0 incr 1,1 merge 0,1 hset 3 a";
     let replicas = play(steps);
+    let expired = play("0 incr 1,0 expire 1,0 wait 2,0 incr 1");
     let ordered = play_on(
         Replicas { absorb_percent: usize::MAX, ..with_patches() },
         "0 zincr 1 1,0 zincr 2 2,1 merge 0,1 zrem 1",
     );
     let hex = |object: &Object| object.encode().iter().map(|byte| format!("{byte:02x}")).collect::<String>();
     assert_eq!(
-        hex(&replicas.objects[1]) + " " + &hex(&ordered.merged()),
+        [&replicas.objects[1], &ordered.merged(), &expired.objects[0]].map(hex).join(" "),
         include_str!("golden/removals-2.hex").trim()
     );
 }

@@ -169,7 +169,7 @@ pub(crate) fn zcombine(args: &mut Args<'_>, mut operation: SetOperation) -> Outc
     let sources = args.keys(count)?;
     let mut weights = Vec::new();
     let mut has_scores = false;
-    let mut aggregate: Aggregate = |one, other| one + other;
+    let mut selection: Option<Aggregate> = None;
     while let Some(word) = args.word() {
         match (&*word.lower, operation) {
             ("weights", Union | Intersection) if args.arguments.len() >= count => {
@@ -180,9 +180,9 @@ pub(crate) fn zcombine(args: &mut Args<'_>, mut operation: SetOperation) -> Outc
                     .ok_or_else(|| error("weight value is not a float"))?;
             }
             ("aggregate", Union | Intersection) => match &*args.word().ok_or_else(syntax)?.lower {
-                "sum" => aggregate = |one, other| one + other,
-                "min" => aggregate = f64::min,
-                "max" => aggregate = f64::max,
+                "sum" => selection = None,
+                "min" => selection = Some(f64::min),
+                "max" => selection = Some(f64::max),
                 _ => return Err(syntax()),
             },
             ("withscores", Union | Intersection | Difference) if destination.is_none() => has_scores = true,
@@ -190,7 +190,11 @@ pub(crate) fn zcombine(args: &mut Args<'_>, mut operation: SetOperation) -> Outc
             _ => return Err(syntax()),
         }
     }
-    let stored = destination.as_ref().map(|key| Destination::among(&sources, key));
+    let aggregate = selection.unwrap_or(|one, other| one + other);
+    let stored = destination.as_ref().map(|key| match (operation, selection) {
+        (Union | Intersection, None) => Destination::of_sum(&sources, key, &weights),
+        _ => Destination::among(&sources, key),
+    });
     let derived = Derived::new(args, destination, sources, move |entries| {
         let result = combine(entries, operation, &weights, aggregate)?;
         Ok(match operation {

@@ -951,6 +951,9 @@ fn site_encodings_match_golden() {
     let merge = Command::MergeBitmap("b".into());
     lines += &format!("command MergeBitmap {}\n", hex(&merge.to_bytes()));
     assert_eq!(merge.required_version(), ClusterVersion::SECOND);
+    let weigh = Command::WeighScores { weight: 2.into(), members: [("m".into(), 3.into())].into() };
+    lines += &format!("command WeighScores {}\n", hex(&weigh.to_bytes()));
+    assert_eq!(weigh.required_version(), ClusterVersion::SECOND);
 
     let report = PeerMessage::SiteReport(gramme_wire::peer::SiteReport {
         delivered_until_ms: Some(7),

@@ -88,21 +88,22 @@ fn collectors_lose_no_increment_of_other_site() -> anyhow::Result<()> {
         cluster.http(at).wait_until_peers_down(2)?;
     }
     south.query(
-        "HINCRBY pulls image 2\nZINCRBY trends 1 news\nZINCRBY trends 3 sports\nSADD tags c\nSETBIT days 2 1",
+        "HINCRBY pulls image 2\nZINCRBY trends 1 news\nZINCRBY trends 3 sports\nSADD tags c\nSETBIT days 2 1\nSETBIT empty 0 1",
     )?;
     north.expect("RENAME pulls claimed\nHGET claimed image", "+OK|$1|5|")?;
     north.expect(
         "ZUNIONSTORE trends 1 trends WEIGHTS 0.5\nSUNIONSTORE tags tags more\nBITOP OR days days today",
         ":1|:2|:1|",
     )?;
-    south.query("HINCRBY pulls image 1")?;
+    north.expect("ZADD batch 2 news\nZUNIONSTORE trends 2 trends batch\nBITOP OR empty empty none", ":1|:1|:0|")?;
+    south.expect("ZADD batch 4 news\nZUNIONSTORE trends 2 trends batch\nHINCRBY pulls image 1", ":1|:2|:8|")?;
 
     cluster.separate(&[2, 3], PathFaults::default());
     cluster.admin(2, &["status", "--wait"])?;
     for client in [&mut north, &mut south] {
         client.expect(
-            "HGET pulls image\nZMSCORE trends news sports\nSCARD tags\nBITCOUNT days",
-            "$1|3|*2|$1|5|$1|3|:3|:3|",
+            "HGET pulls image\nZMSCORE trends news sports\nSCARD tags\nBITCOUNT days\nBITCOUNT empty",
+            "$1|3|*2|$2|11|$1|3|:3|:3|:1|",
         )?;
     }
     Ok(())

@@ -223,7 +223,7 @@ impl CrdtWrite {
         if is_large
             && !self.stays_open
             && self.executor.is_changed
-            && self.executor.state.rewritten_bytes(self.patches) > max_bytes
+            && self.executor.rewritten_bytes(self.patches) > max_bytes
         {
             return None;
         }

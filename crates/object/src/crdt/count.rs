@@ -79,6 +79,17 @@ impl<T: Amount> Count<T> {
         }
     }
 
+    /// Takes so much that `rest` remains, as a write does that has observed the count's writer up to `seen`.
+    ///
+    /// The result yields to any concurrent removal, and to a concurrent call that has seen more of the writer.
+    pub(crate) fn leave(&mut self, rest: T, seen: Timestamp) {
+        let (observed, removed_at) = match &self.taken {
+            Some(earlier) => (earlier.observed, seen.max(earlier.removed_at.next())),
+            None => (Timestamp::default(), seen),
+        };
+        self.taken = Some(Box::new(Taken { amount: self.total.minus(rest), observed, removed_at }));
+    }
+
     /// Keeps the removal that has observed more, so that two removals of the same increments subtract them once.
     ///
     /// `absorbed` are the counts beside `copy` that a concurrent takeover has added to this one. What the same removal has taken

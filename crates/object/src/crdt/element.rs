@@ -63,8 +63,8 @@ pub(crate) struct Element {
     /// The write that created the element.
     pub(crate) origin: WriteOrigin,
     /// The write whose deletion also deletes this element. This is `origin`, unless the element was created
-    /// by draining a counter and is meaningless without the amount that it subtracts, or is an extended string and
-    /// contains the data of an earlier write.
+    /// by draining a counter and is meaningless without the amount that it subtracts, or is an extended string or a
+    /// multiplied score and contains the data of an earlier write.
     pub(crate) anchor: WriteOrigin,
     pub(crate) value: ElementValue,
 }
@@ -366,7 +366,9 @@ pub(crate) fn field_value(elements: &[Element]) -> Bytes {
 /// or the least applies instead, so that a network partition does not lower a high score.
 pub(crate) fn applied_score(elements: &[Element]) -> Option<&Element> {
     let assignments = elements.iter().filter(|element| element.assigned_score().is_some());
-    let latest = assignments.clone().max_by_key(|element| (element.origin, element.assigned_score()))?;
+    let latest = assignments
+        .clone()
+        .max_by_key(|element| (element.anchor, element.origin, element.assigned_score()))?;
     match latest.value {
         ElementValue::Score { if_greater: Some(true), .. } => {
             assignments.max_by_key(|element| (element.assigned_score(), element.origin))

@@ -11,21 +11,19 @@
 //! and a takeover that is repeated after another crash replaces the first one instead of adding to it.
 
 mod counters;
+mod scores;
 
 use bytes::Bytes;
 use gramme_base::{ClusterVersion, planted};
 
-use self::counters::add_to;
-use crate::crdt::count::Count;
 use crate::crdt::element::{self, Element, ElementValue, Kind, NEVER, Union, WriteOrigin, Writer};
 use crate::crdt::layout::entry_name;
 use crate::crdt::patch::PatchPolicy;
 use crate::crdt::state::removal::Remover;
 use crate::crdt::state::{CrdtState, NewState, VersionFormat};
-use crate::score::ScoreSum;
 use crate::{
-    BitOperation, Command, CommandError, Content, Expiry, HyperLogLog, MemberRange, Reply, Score,
-    ScoreCondition, SortedSet, Timestamp, ValueView, float, limits,
+    BitOperation, Command, CommandError, Content, Expiry, HyperLogLog, MemberRange, Reply, Timestamp,
+    ValueView, float, limits,
 };
 
 /// The number of members that a command changes in the time of one search for a random member.
@@ -174,6 +172,12 @@ impl CommandExecutor {
                 reply = Some(Reply::Score(score));
                 score.map(|_| 1)
             }
+            Command::WeighScores { weight, members } => {
+                for (name, score) in members.iter() {
+                    self.weigh_score(name, *weight, *score);
+                }
+                Some(1)
+            }
             Command::RemoveScoreRange(range) => {
                 Some(self.remove_scores(range, false, usize::MAX).len() as i64).filter(|removed| *removed > 0)
             }
@@ -252,6 +256,11 @@ impl CommandExecutor {
         )
     }
 
+    /// Returns the approximate size of the stored entries that the new version has to include.
+    pub(crate) fn rewritten_bytes(&self, patches: Option<PatchPolicy>) -> usize {
+        self.state.rewritten_bytes(patches.filter(|_| !self.state.has_many_obsolete(self.remover())))
+    }
+
     /// Returns the current value and its expiry time, or `None` if the key is absent.
     pub(crate) fn read(&mut self) -> Option<(ValueView, Option<u64>)> {
         let writer = self.writer();
@@ -276,7 +285,10 @@ impl CommandExecutor {
         let mut visited = 0;
         let mut has_new_scores = false;
         for command in commands {
-            has_new_scores |= matches!(command, Command::SetScores { .. } | Command::IncrementScore { .. });
+            has_new_scores |= matches!(
+                command,
+                Command::SetScores { .. } | Command::IncrementScore { .. } | Command::WeighScores { .. }
+            );
             visited += match command {
                 Command::PopScores { count, .. } if is_large => (*count).min(stored as u64) as usize,
                 Command::PopMembers { count, .. } if is_large => {
@@ -438,95 +450,6 @@ impl CommandExecutor {
             sample.iter().map(|member| Bytes::copy_from_slice(entry_name(member.entry))).collect();
         for member in &members {
             self.remove(Kind::Set, member);
-        }
-        members
-    }
-
-    /// Assigns the scores that meet `condition`. Returns the reply, or `None` if none does.
-    fn set_scores(
-        &mut self,
-        members: &[(Bytes, Score)],
-        condition: ScoreCondition,
-        count_changed: bool,
-    ) -> Option<i64> {
-        let mut counted = None;
-        for (name, score) in members {
-            let current = element::score(&self.state.elements(Some(name)));
-            if condition.allows(current, *score) {
-                self.assign_score(name, *score, condition.if_greater);
-                let is_counted = current.is_none_or(|current| count_changed && current != *score);
-                counted = Some(counted.unwrap_or(0) + i64::from(is_counted));
-            }
-        }
-        counted
-    }
-
-    /// Adds to this actor's count of a score. Returns the new score, or `None` if it does not meet `condition`.
-    ///
-    /// An increment that may only raise or only lower the score assigns its result instead, so that the greatest or least
-    /// of concurrent results applies.
-    fn increment_score(
-        &mut self,
-        name: &Bytes,
-        by: Score,
-        condition: ScoreCondition,
-    ) -> Result<Option<Score>, CommandError> {
-        let current = element::score(&self.state.elements(Some(name)));
-        if condition.if_exists == Some(current.is_none()) {
-            return Ok(None);
-        }
-        let score =
-            Score::new(current.unwrap_or_default().get() + by.get()).ok_or(CommandError::UndefinedScore)?;
-        if !condition.allows(current, score) {
-            return Ok(None);
-        }
-        if condition.if_greater.is_some() {
-            self.assign_score(name, score, condition.if_greater);
-        } else {
-            self.move_score(name, score);
-        }
-        Ok(Some(score))
-    }
-
-    /// Assigns a score. With a condition, it replaces only what this write has observed.
-    fn assign_score(&mut self, name: &Bytes, score: Score, if_greater: Option<bool>) {
-        let value = ElementValue::Score { score, if_greater };
-        if if_greater.is_some() {
-            self.remove(Kind::SortedSet, name);
-            self.state.entry_mut(Kind::SortedSet, name).push(Element::new(self.origin, value));
-        } else {
-            self.replace(Kind::SortedSet, name, value);
-        }
-    }
-
-    /// Adds to this actor's count of a member, so that it has `score`.
-    fn move_score(&mut self, name: &Bytes, score: Score) {
-        let origin = self.origin;
-        let elements = self.own_counts(Kind::SortedSet, Some(name));
-        let delta = ScoreSum::from(score).minus(element::score_sum(elements));
-        let own = elements.iter_mut().find_map(|element| match &mut element.value {
-            ElementValue::ScoreCount(count) if count.writer == origin.actor => Some(count),
-            _ => None,
-        });
-        if let Some(rest) = add_to(own, delta) {
-            elements.push(Element::new(origin, ElementValue::ScoreCount(Count::new(origin.actor, rest))));
-        }
-        // Counts cannot represent an infinite score, or one that is tiny compared to them.
-        let is_finite =
-            elements.iter().filter_map(Element::score_count).all(|count| count.rest().is_finite());
-        if !is_finite || element::score(elements) != Some(score) {
-            self.assign_score(name, score, None);
-        }
-    }
-
-    /// Removes up to `limit` members of a range by name, and returns them.
-    fn remove_scores(&mut self, range: &MemberRange, is_reversed: bool, limit: usize) -> Vec<(Bytes, Score)> {
-        let mut members =
-            SortedSet(self.state.layers(Some(self.writer()))).select(range, is_reversed, 0, limit);
-        for (name, _) in &mut members {
-            // A shared buffer would keep the whole set in memory.
-            *name = Bytes::copy_from_slice(name);
-            self.remove(Kind::SortedSet, name);
         }
         members
     }

@@ -60,7 +60,7 @@ impl Horizon {
             let keeps = |version: &EncodedState| {
                 version.key_elements.contains(deadline) || !version.has_observed(deadline.origin)
             };
-            !self.clears(deadline) && versions.iter().all(keeps)
+            deadline.anchor >= self.deleted && versions.iter().all(keeps)
         };
         // A patch without its base would bring back only some of the members.
         let has_contents = versions

@@ -684,6 +684,11 @@ impl EncodedState {
             && (element.anchor >= self.horizon.expiry() || element.is_deadline())
     }
 
+    /// Returns the size of the hidden entries of a whole state or base, in bytes.
+    pub(crate) const fn hidden_bytes(&self) -> usize {
+        self.hidden.bytes as usize
+    }
+
     /// Returns the names of the entries that have a count. Takes O(n) time for n entries.
     pub(crate) fn counted_names(&self) -> impl Iterator<Item = Bytes> {
         self.names_where(self.kind != Some(Kind::Set), |entry| {
@@ -798,10 +803,7 @@ pub(crate) fn live_bytes(content: &Content) -> usize {
 pub(crate) fn hidden_bytes(content: &Content) -> usize {
     let has_hidden = content.is_crdt()
         && matches!(content.as_body().first(), Some(&(FORM_WHOLE_WITH_HIDDEN | FORM_BASE_WITH_HIDDEN)));
-    has_hidden
-        .then(|| EncodedState::from_content(content))
-        .flatten()
-        .map_or(0, |state| state.hidden.bytes as usize)
+    has_hidden.then(|| EncodedState::from_content(content)).flatten().map_or(0, |state| state.hidden_bytes())
 }
 
 /// Returns `true` if an encoded entry has data, and not only hidden counts or marks.

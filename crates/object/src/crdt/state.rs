@@ -160,6 +160,7 @@ impl CrdtState {
         }
         state.versions = versions;
         state.key_elements = state.merge_elements(|version| Some(version.key_elements.clone()));
+        state.drop_deleted_deadlines();
         state.expire_lapsed_deadlines();
         state.keep_oldest_kind();
         Some(state)
@@ -287,7 +288,11 @@ impl CrdtState {
     pub(crate) fn expire(&mut self, now: u64) {
         let has_expired = self.has_expired(now);
         if has_expired {
+            let was_removed = self.kind().is_none();
             self.clear_until(self.deadline());
+            if was_removed {
+                self.make_expiry_final();
+            }
         }
         if has_expired || self.kind().is_none() && !planted!(CrdtKeepDeadline) {
             self.key_elements.retain(|element| !element.is_deadline());
@@ -303,7 +308,8 @@ impl CrdtState {
         elements
     }
 
-    fn stored_elements(&self, name: &[u8]) -> Vec<Element> {
+    /// Returns the elements of a hash field or set member, with its hidden counts.
+    pub(crate) fn stored_elements(&self, name: &[u8]) -> Vec<Element> {
         self.changes.get(name).cloned().unwrap_or_else(|| {
             let mut elements = self.merge_entry(name);
             elements.retain(|element| !element.is_mark());
@@ -650,7 +656,8 @@ impl CrdtState {
             let overwritten = self.horizon.overwritten;
             self.remove_idle_writers(|writer| last_write(writer) < overwritten);
         }
-        let patch = patches.and_then(|policy| self.encode_patch(last_write(&writer), policy));
+        let usable = patches.filter(|_| !self.has_many_obsolete(remover));
+        let patch = usable.and_then(|policy| self.encode_patch(last_write(&writer), policy));
         let min_base_bytes = patches.unwrap_or(PatchPolicy::DEFAULT).min_base_bytes;
         let (content, mut kept) = patch.unwrap_or_else(|| {
             (layout::ordered_from(self.encode_whole(remover, max_bytes), min_base_bytes), Vec::new())

@@ -34,13 +34,13 @@ pub(super) struct LayoutFile {
 }
 
 #[derive(Debug, Deserialize)]
-#[serde(deny_unknown_fields)]
+#[serde(deny_unknown_fields, expecting = "a site such as { replicas = 2 }")]
 struct SiteEntry {
     replicas: u8,
 }
 
 #[derive(Debug, Deserialize)]
-#[serde(deny_unknown_fields)]
+#[serde(deny_unknown_fields, expecting = "a member such as { site = \"north\" } or {}")]
 struct Placement {
     #[serde(default)]
     site: String,

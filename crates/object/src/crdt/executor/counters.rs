@@ -69,13 +69,14 @@ impl CommandExecutor {
     }
 
     /// Resets a counter to 0, and preserves concurrent increments. Returns the latest write that it has read, whose delete also
-    /// deletes the 0, or `None` if the string is neither an integer nor a float counter.
+    /// deletes the 0, or `None` if the string is not a number.
     pub(super) fn reset_counter(&mut self) -> Option<WriteOrigin> {
         if !self.is_upgraded() {
             return self.drain_counter();
         }
         let read = self.state.elements(None);
-        element::assigned_amount(&read, element::smallest_unit(&read).unwrap_or(Unit::One))
+        element::assigned_amount(&read, Unit::One)
+            .or_else(|| element::assigned_amount(&read, Unit::Fraction))
             .filter(|_| !planted!(CrdtOverwriteCounter))?;
         let latest = read.iter().filter(|element| element.is_data()).map(|element| element.anchor).max();
         let anchor = latest.map_or(self.origin, |latest| latest.max(self.state.horizon().values()));

@@ -20,7 +20,7 @@ use crate::crdt::patch::PatchPolicy;
 /// The number of patches beyond which a write absorbs them whatever their size.
 const MAX_PATCHES: usize = 12;
 /// The number of removed bytes that a base may always keep.
-const MIN_RELEASED_BYTES: usize = 4 << 10;
+pub(super) const MIN_RELEASED_BYTES: usize = 4 << 10;
 /// The numbers of changes that a command may have to visit, before and after the write's first read.
 const MAX_CHANGES_WITHOUT_VIEW: usize = 512;
 const MAX_STALE_NAMES: usize = 64;

@@ -78,7 +78,8 @@ impl CrdtState {
 /// The latest one is never among them, even if its condition lets another score apply. Otherwise two folds that have seen different
 /// assignments could remove each other's winner, and with it the member.
 fn losers(elements: &[Element]) -> impl Iterator<Item = WriteOrigin> {
-    let origins = elements.iter().filter(|element| element.assigns_entry()).map(|element| element.origin);
-    let kept = [origins.clone().max(), element::applied_score(elements).map(|applied| applied.origin)];
-    origins.filter(move |origin| !kept.contains(&Some(*origin)))
+    let assignments = elements.iter().filter(|element| element.assigns_entry());
+    let latest = assignments.clone().max_by_key(|element| (element.anchor, element.origin));
+    let kept = [latest, element::applied_score(elements)].map(|kept| kept.map(|element| element.origin));
+    assignments.map(|element| element.origin).filter(move |origin| !kept.contains(&Some(*origin)))
 }

@@ -8,14 +8,17 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use gramme_base::planted;
 
+use super::chain::MIN_RELEASED_BYTES;
 use super::{CrdtState, last_write};
 use crate::crdt::element::{Element, ElementValue, Kind, Writer};
 use crate::crdt::horizon::Horizon;
-use crate::crdt::layout::{EncodedState, hidden_bytes};
+use crate::crdt::layout::{EncodedState, hidden_bytes, is_member};
 use crate::{Content, Timestamp};
 
 /// How long a removal keeps the counts of a node that does not write the key, in milliseconds. That node may be isolated.
 pub(crate) const COUNT_RETENTION_MS: u64 = 7 * 86_400_000;
+/// The number of a base's entries from which a write estimates the share that it could drop.
+const SAMPLED_ENTRIES: usize = 32;
 
 /// A write that removes data, or drops hidden counts.
 #[derive(Clone, Copy)]
@@ -94,6 +97,7 @@ impl CrdtState {
     /// Deletes the key, except for the increments that `own` has not observed. Takes O(n log n) time for n entries
     /// if there are [other writers](Self::has_other_writers).
     pub(crate) fn delete(&mut self, own: Remover) {
+        self.make_expiry_final();
         let mut names = BTreeSet::new();
         if self.has_other_writers(own) {
             names.extend(
@@ -114,9 +118,48 @@ impl CrdtState {
             entry_kind: self.entry_kind,
             changes: entries.filter(|(_, hidden)| !hidden.is_empty()).collect(),
             writers: self.writers.clone(),
-            expired_layers: self.expired_layers.clone(),
             ..Self::cleared(origin)
         };
+    }
+
+    /// Prevents a merge from revoking the key's expiry, after a removal of the whole key.
+    ///
+    /// The expiry has dropped the record of what was taken, so another node's extension would bring back whole counts.
+    pub(super) fn make_expiry_final(&mut self) {
+        self.horizon = self.horizon.with_final_expiry();
+        self.expired_layers.clear();
+    }
+
+    /// Drops the deadlines that a concurrent delete has spared, unless it has also spared a count. They would otherwise apply to
+    /// a new key of the same name. Takes O(n log n) time for n entries if there are such deadlines.
+    pub(super) fn drop_deleted_deadlines(&mut self) {
+        let deleted = self.horizon.deleted;
+        let is_spared = |element: &Element| element.is_deadline() && element.anchor < deleted;
+        let has_spared_count = || {
+            let own =
+                self.key_elements.iter().filter(|element| element.is_data()).map(|element| element.origin);
+            own.chain(self.entry_origins()).any(|origin| origin < deleted)
+        };
+        if self.key_elements.iter().any(is_spared)
+            && self.versions.iter().any(|version| version.horizon.deleted < deleted)
+            && !has_spared_count()
+        {
+            self.key_elements.retain(|element| !is_spared(element));
+        }
+    }
+
+    /// Returns `true` if `own` should fold, because it can drop about a quarter of the entries of a base.
+    ///
+    /// The node that usually folds cannot drop the hidden counts of another. A sample keeps the time independent of the size.
+    pub(crate) fn has_many_obsolete(&self, own: Remover) -> bool {
+        self.bases().iter().filter(|base| base.hidden_bytes() > MIN_RELEASED_BYTES).any(|base| {
+            let sample = (0..SAMPLED_ENTRIES).filter_map(|at| base.entry(at * base.len() / SAMPLED_ENTRIES));
+            let is_obsolete = |entry: &&[u8]| {
+                !is_member(entry)
+                    && base.elements(entry).iter().any(|element| own.is_obsolete(&self.writers, element))
+            };
+            4 * sample.filter(is_obsolete).count() >= SAMPLED_ENTRIES
+        })
     }
 
     /// Returns the elements of an entry of type `kind`, or those of the key if `name` is `None`, for an increment by `own`.
