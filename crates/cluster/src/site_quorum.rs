@@ -276,7 +276,9 @@ impl SiteView<'_> {
             return (Outlook::Ready, mask(excused.map(|(index, _)| *index)));
         }
         let outlook = match () {
-            () if suspect > 0 && (has_quorum(usable + suspect) || is_half(usable + suspect)) => Outlook::Undecided,
+            () if suspect > 0 && (has_quorum(usable + suspect) || is_half(usable + suspect)) => {
+                Outlook::Undecided
+            }
             () if has_quorum(usable + slow) => Outlook::Slow,
             () => Outlook::Unavailable,
         };

@@ -68,9 +68,14 @@ fn changes(old: Option<&ValueView>, new: &Value, weight: Option<Score>) -> Optio
 }
 
 /// A sum is written as increments, and any other score with a condition. Unlike a plain assignment, both keep concurrent increments.
-fn score_changes(old: Option<&SortedSet>, new: &BTreeMap<Bytes, Score>, weight: Option<Score>) -> Vec<Command> {
+fn score_changes(
+    old: Option<&SortedSet>,
+    new: &BTreeMap<Bytes, Score>,
+    weight: Option<Score>,
+) -> Vec<Command> {
     let members_where = |is_selected: &dyn Fn(Option<Score>, Score) -> bool| {
-        let selected = new.iter().filter(|(name, score)| is_selected(old.and_then(|old| old.score(name)), **score));
+        let selected =
+            new.iter().filter(|(name, score)| is_selected(old.and_then(|old| old.score(name)), **score));
         selected.map(|(name, score)| (name.clone(), *score)).collect()
     };
     let assign = |if_greater, members| {

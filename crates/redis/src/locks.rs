@@ -387,7 +387,9 @@ pub(crate) fn is_move<'a>(steps: impl Iterator<Item = &'a Step> + Clone) -> bool
         && commands.into_iter().any(|(key, command)| match command {
             Command::AddMembers(names) => names.iter().any(|name| is_moved_to(key, name)),
             Command::SetFields(fields) => fields.iter().any(|(name, _)| is_moved_to(key, name)),
-            Command::SetScores { members, .. } | Command::WeighScores { members, .. } => members.iter().any(|(name, _)| is_moved_to(key, name)),
+            Command::SetScores { members, .. } | Command::WeighScores { members, .. } => {
+                members.iter().any(|(name, _)| is_moved_to(key, name))
+            }
             Command::SetFieldIfAbsent(name, _)
             | Command::IncrementScore { member: name, .. }
             | Command::Increment { field: Some(name), .. } => is_moved_to(key, name),

@@ -95,8 +95,12 @@ fn collectors_lose_no_increment_of_other_site() -> anyhow::Result<()> {
         "ZUNIONSTORE trends 1 trends WEIGHTS 0.5\nSUNIONSTORE tags tags more\nBITOP OR days days today",
         ":1|:2|:1|",
     )?;
-    north.expect("ZADD batch 2 news\nZUNIONSTORE trends 2 trends batch\nBITOP OR empty empty none", ":1|:1|:0|")?;
-    south.expect("ZADD batch 4 news\nZUNIONSTORE trends 2 trends batch\nHINCRBY pulls image 1", ":1|:2|:8|")?;
+    north.expect(
+        "ZADD batch 2 news\nZUNIONSTORE trends 2 trends batch\nBITOP OR empty empty none",
+        ":1|:1|:0|",
+    )?;
+    south
+        .expect("ZADD batch 4 news\nZUNIONSTORE trends 2 trends batch\nHINCRBY pulls image 1", ":1|:2|:8|")?;
 
     cluster.separate(&[2, 3], PathFaults::default());
     cluster.admin(2, &["status", "--wait"])?;

@@ -189,7 +189,8 @@ impl Cluster {
         let Some(replica) = &self.nodes[node].replica else { return };
         let layout = replica.layout();
         let owns = |partition| layout.replica_index(partition, self.id(node)).is_some();
-        if replica.stats().partitions_recovering != layout.partitions().filter(|id| owns(*id)).count() as u64 {
+        if replica.stats().partitions_recovering != layout.partitions().filter(|id| owns(*id)).count() as u64
+        {
             // Only some partitions are affected, for example by a corrupt row.
             return;
         }
