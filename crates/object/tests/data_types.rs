@@ -1070,6 +1070,10 @@ fn weighed_scores_keep_concurrent_changes() {
         (&both, "0 weigh 0.5 0,0 weigh 0.5 0,1 zincr 1 1,0 weigh 0.5 0", "z1=2"),
         (&both, "0 zadd 1 100,1 weigh 0.5 0", "z1=100"),
         (&both, "0 del,1 weigh 0.5 0", ""),
+        (&both, "0 del,1 weigh 0 0,1 weigh 0.5 0", ""),
+        (&both, "0 del,1 weigh inf 0", ""),
+        (&both[..1], "1 del,0 weigh 0.5 0,0 zincr 1 12,0 weigh 0.5 0,0 zincr 1 12,0 weigh 0.5 0", "z1=10"),
+        (&both[..2], "1 weigh -1 0,1 weigh 2 0,0 merge 1,0 zrem 1", ""),
         (&both[..2], "0 zrem 1,1 weigh 0.5 0", ""),
         (&both[..2], "1 weigh 0.5 0,0 zpopmin,1 zincr 1 3", "z1=3"),
     ] {
@@ -1184,13 +1188,16 @@ fn encoding_of_removals_matches_golden_file() {
         "0 incr 1,0 expire 1,0 wait 2,0 incr 1,0 incr 2,1 merge 0,1 del,0 incr 1,1 merge 0,1 hset 3 a";
     let replicas = play(steps);
     let expired = play("0 incr 1,0 expire 1,0 wait 2,0 incr 1");
+    let multiplied = play("0 zadd 1 2,0 zincr 1 8,0 weigh 0.5 0");
     let ordered = play_on(
         Replicas { absorb_percent: usize::MAX, ..with_patches() },
         "0 zincr 1 1,0 zincr 2 2,1 merge 0,1 zrem 1",
     );
     let hex = |object: &Object| object.encode().iter().map(|byte| format!("{byte:02x}")).collect::<String>();
     assert_eq!(
-        [&replicas.objects[1], &ordered.merged(), &expired.objects[0]].map(hex).join(" "),
+        [&replicas.objects[1], &ordered.merged(), &expired.objects[0], &multiplied.objects[0]]
+            .map(hex)
+            .join(" "),
         include_str!("golden/removals-2.hex").trim()
     );
 }

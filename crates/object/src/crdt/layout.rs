@@ -32,6 +32,7 @@
 //! | 9 | extended bitmap | As for a string |
 //! | 10 | extended HyperLogLog | As for a string |
 //! | 11 | count in units of 10^-17, from cluster version 2 on | As for a count |
+//! | 14 | score count from which a multiplication has taken last, always with tag bit 6 | As for a score count |
 //!
 //! From cluster version 2 on, tag bit 6 marks a count from which an amount is [taken](crate::crdt::count), and bit 5 one that is
 //! hidden. Hidden counts follow the other data of their entry. An entry that starts with one is no member, and has no slot.
@@ -84,7 +85,8 @@ const TAG_HYPERLOGLOG: u8 = 10;
 const TAG_FRACTION_COUNT: u8 = 11;
 const TAG_OVERWRITTEN: u8 = 12;
 const TAG_EXPIRED: u8 = 13;
-const MAX_TAG: u8 = TAG_EXPIRED;
+const TAG_MULTIPLIED_COUNT: u8 = 14;
+const MAX_TAG: u8 = TAG_MULTIPLIED_COUNT;
 const TAG_IS_HIDDEN: u8 = 0x20;
 const TAG_HAS_TAKEN: u8 = 0x40;
 const TAG_HAS_ANCHOR: u8 = 0x80;

@@ -58,26 +58,40 @@ impl CommandExecutor {
 
     /// Gives a member `score`, of which its old score contributes the part `weight`.
     pub(super) fn weigh_score(&mut self, name: &Bytes, weight: Score, score: Score) {
-        if weight != Score::from(1)
-            && let Some(old) = element::score(&self.state.elements(Some(name)))
+        if let Some(old) = element::score(&self.state.elements(Some(name)))
+            && let product = Score::new(old.get() * weight.get()).unwrap_or_default()
+            && product != old
         {
-            match self.scaled_elements(name, old, weight) {
-                Some(scaled) => *self.state.entry_mut(Kind::SortedSet, name) = scaled,
-                None => return self.assign_score(name, score, Some(score > old)),
-            }
+            self.multiply_score(name, old, weight, product);
         }
         if element::score(&self.state.elements(Some(name))) != Some(score) {
             self.move_score(name, score);
         }
     }
 
-    /// Returns the elements of a member whose score `old` is multiplied by `weight`, or `None` if they cannot represent that.
+    /// Turns the score `old` into its `product` with `weight`. A concurrent delete also deletes the product.
+    fn multiply_score(&mut self, name: &Bytes, old: Score, weight: Score, product: Score) {
+        if !self.is_upgraded() {
+            return self.assign_score(name, product, Some(product > old));
+        }
+        let elements = self.scaled_elements(name, weight, product).unwrap_or_else(|| {
+            let elements = self.state.stored_elements(name);
+            let anchors = elements.iter().filter(|element| element.is_data()).map(|element| element.anchor);
+            let anchor = anchors.fold(self.state.horizon().values(), Ord::max);
+            let value = ElementValue::Score { score: product, if_greater: Some(product > old) };
+            let mut remaining = self.state.remainders(self.remover(), elements);
+            remaining.push(Element { origin: self.origin, anchor, value });
+            remaining
+        });
+        *self.state.entry_mut(Kind::SortedSet, name) = elements;
+    }
+
+    /// Returns the elements of a member multiplied by `weight`, or `None` if they cannot represent the `product`.
     ///
     /// Each count remains its node's, so that concurrent multiplications neither lose nor repeat an increment.
-    fn scaled_elements(&self, name: &Bytes, old: Score, weight: Score) -> Option<Vec<Element>> {
+    fn scaled_elements(&self, name: &Bytes, weight: Score, product: Score) -> Option<Vec<Element>> {
         let times =
             |score: Score| Score::new(score.get() * weight.get()).filter(|score| score.get().is_finite());
-        let product = times(old).filter(|_| self.is_upgraded())?;
         let mut elements = self.state.stored_elements(name);
         if let Some(&Element { anchor, value: ElementValue::Score { score, .. }, .. }) =
             element::applied_score(&elements)

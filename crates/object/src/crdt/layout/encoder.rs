@@ -9,8 +9,9 @@ use super::{
     CONTENT_PREFIX_BYTES, EncodedState, FORM_EXCERPT, FORM_PATCH, FORM_SPARSE_PATCH, FORM_WHOLE,
     FORM_WHOLE_WITH_HIDDEN, KIND_HASH, KIND_NONE, KIND_SET, KIND_SORTED_SET, NO_RANK, OFFSET_BYTES, Slot,
     TAG_BITMAP, TAG_COUNT, TAG_COUNTER_RESET, TAG_DEADLINE, TAG_EXPIRED, TAG_FIELD, TAG_FRACTION_COUNT,
-    TAG_HAS_ANCHOR, TAG_HAS_TAKEN, TAG_HYPERLOGLOG, TAG_IS_HIDDEN, TAG_MARK, TAG_MEMBER, TAG_OVERWRITTEN,
-    TAG_SCORE, TAG_SCORE_COUNT, TAG_STRING, Totals, into_content, offset,
+    TAG_HAS_ANCHOR, TAG_HAS_TAKEN, TAG_HYPERLOGLOG, TAG_IS_HIDDEN, TAG_MARK, TAG_MEMBER,
+    TAG_MULTIPLIED_COUNT, TAG_OVERWRITTEN, TAG_SCORE, TAG_SCORE_COUNT, TAG_STRING, Totals, into_content,
+    offset,
 };
 use crate::Content;
 use crate::crdt::count::{Amount, Count};
@@ -139,6 +140,9 @@ impl<'a> Encoder<'a> {
             ElementValue::Member => TAG_MEMBER,
             ElementValue::Mark => TAG_MARK,
             ElementValue::Score { .. } => TAG_SCORE,
+            ElementValue::ScoreCount(count) if count.last_multiplication().is_some() => {
+                TAG_MULTIPLIED_COUNT | count_flags(count)
+            }
             ElementValue::ScoreCount(count) => TAG_SCORE_COUNT | count_flags(count),
             ElementValue::CounterReset(_) => TAG_COUNTER_RESET,
             ElementValue::Deadline { .. } => TAG_DEADLINE,
@@ -260,7 +264,7 @@ fn put_count<T: Amount>(out: &mut Vec<u8>, writer: u128, count: &Count<T>, put_a
     put_amount(out, count.total);
     if let Some(taken) = &count.taken {
         out.put_u64_le(taken.observed.0);
-        out.put_u64_le(taken.removed_at.0);
+        out.put_u64_le(taken.at.0);
         if taken.amount != count.total {
             put_amount(out, taken.amount);
         }

@@ -6,9 +6,9 @@ use gramme_vclock::Actor;
 use super::{
     TAG_BITMAP, TAG_COUNT, TAG_COUNTER_RESET, TAG_DEADLINE, TAG_EXPIRED, TAG_FIELD, TAG_FLAGS,
     TAG_FRACTION_COUNT, TAG_HAS_ANCHOR, TAG_HAS_TAKEN, TAG_HYPERLOGLOG, TAG_IS_HIDDEN, TAG_MARK, TAG_MEMBER,
-    TAG_OVERWRITTEN, TAG_SCORE, TAG_SCORE_COUNT, TAG_STRING,
+    TAG_MULTIPLIED_COUNT, TAG_OVERWRITTEN, TAG_SCORE, TAG_SCORE_COUNT, TAG_STRING,
 };
-use crate::crdt::count::{Amount, Count, Taken};
+use crate::crdt::count::{Amount, Cause, Count, Taken};
 use crate::crdt::element::{Union, Unit, WriteOrigin};
 use crate::crdt::horizon::Horizon;
 use crate::score::ScoreSum;
@@ -52,12 +52,19 @@ impl<T: Amount> RawCount<T> {
     ) -> Option<Self> {
         let (writer, generation, total) = (get_varint(input)?, get_varint(input)?, get_amount(input)?);
         let is_hidden = tag & TAG_IS_HIDDEN != 0;
+        let cause =
+            if tag & !TAG_FLAGS == TAG_MULTIPLIED_COUNT { Cause::Multiplication } else { Cause::Removal };
         if tag & TAG_HAS_TAKEN == 0 {
-            return (!is_hidden).then_some(Self { writer, generation, total, taken: None });
+            return (!is_hidden && cause == Cause::Removal).then_some(Self {
+                writer,
+                generation,
+                total,
+                taken: None,
+            });
         }
-        let (observed, removed_at) = (Timestamp(get_u64(input)?), Timestamp(get_u64(input)?));
+        let (observed, at) = (Timestamp(get_u64(input)?), Timestamp(get_u64(input)?));
         let amount = if is_hidden { total } else { get_amount(input).filter(|amount| *amount != total)? };
-        Some(Self { writer, generation, total, taken: Some(Taken { amount, observed, removed_at }) })
+        Some(Self { writer, generation, total, taken: Some(Taken { amount, observed, cause, at }) })
     }
 
     pub(super) fn resolve(self, writer: Actor) -> Count<T> {
@@ -105,7 +112,9 @@ impl<'a> RawElement<'a> {
                 TAG_FRACTION_COUNT => {
                     RawValue::Count(Unit::Fraction, RawCount::parse(input, tag, get_integer)?)
                 }
-                TAG_SCORE_COUNT => RawValue::ScoreCount(RawCount::parse(input, tag, get_score_sum)?),
+                TAG_SCORE_COUNT | TAG_MULTIPLIED_COUNT => {
+                    RawValue::ScoreCount(RawCount::parse(input, tag, get_score_sum)?)
+                }
                 _ => return None,
             },
         };
