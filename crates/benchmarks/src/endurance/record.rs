@@ -211,7 +211,7 @@ impl Recorder {
             let http = HttpClient::new(cluster.http(at).endpoint().with_timeout(SAMPLE_INTERVAL / 3));
             ObservedNode { pid: cluster.node_pid(at), store: cluster.node_dir(at).join("data"), http }
         };
-        *self.nodes.lock() = (0..cluster.nodes()).map(node).collect();
+        *self.nodes.lock() = (0..cluster.nodes()).filter(|at| !cluster.has_exited(*at)).map(node).collect();
     }
 
     /// Starts a period. The first one starts the record.

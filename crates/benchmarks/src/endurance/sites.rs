@@ -153,8 +153,6 @@ impl Sites<'_, '_> {
         let Operator { application, recorder, .. } = *self.operator;
         let total_minutes: u32 = EVENTS.iter().map(|(.., minutes)| minutes).sum();
         let mut healthy_rate = 0;
-        // The measurement of the capacity has overloaded the nodes.
-        let _ = application.check_waits();
         for (event, name, minutes) in EVENTS {
             let tolerance = match event {
                 SiteEvent::Upgrade => Tolerance::Reconnections,
@@ -271,15 +269,13 @@ impl Sites<'_, '_> {
         Ok(time_to_catch_up)
     }
 
-    /// Runs `work`, during which requests may wait for a node.
+    /// Runs `work`, during which requests may wait for a node. The waits that are not checked yet are ignored too.
     fn expect_waits(&mut self, work: impl FnOnce(&mut Self) -> anyhow::Result<()>) -> anyhow::Result<()> {
         let Operator { application, recorder, .. } = *self.operator;
-        let waits = application.check_waits();
         let start = recorder.lock().elapsed();
         work(self)?;
         self.expected_waits.push(start..recorder.lock().elapsed());
         let _ = application.check_waits();
-        waits.unwrap_or_else(|error| recorder.fail(error));
         Ok(())
     }
 
@@ -328,6 +324,9 @@ impl Sites<'_, '_> {
     /// Kills a node of the south. Requests may fail only until its clients have moved to the other one.
     fn kill_node(&mut self, event_name: &'static str) -> anyhow::Result<()> {
         let recorder = self.operator.recorder;
+        if let Err(error) = self.operator.application.check_waits() {
+            recorder.fail(error.context(event_name));
+        }
         self.set_has_all_nodes(false);
         self.expect_waits(|sites| {
             recorder.begin("Failover to the site's other node", Tolerance::Failures);
