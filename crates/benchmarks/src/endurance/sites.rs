@@ -156,7 +156,7 @@ impl Sites<'_, '_> {
         for (event, name, minutes) in EVENTS {
             let tolerance = match event {
                 SiteEvent::Upgrade => Tolerance::Reconnections,
-                SiteEvent::Healthy | SiteEvent::ThirdSite => Tolerance::Nothing,
+                SiteEvent::Healthy => Tolerance::Nothing,
                 _ => Tolerance::RemoteFailures,
             };
             recorder.begin(name, tolerance);
