@@ -329,8 +329,8 @@ bugs! {
     CrdtPurgeVersion,
     /// data types: recreate a garbage-collected key without a clear timestamp
     CrdtNoClearAfterGc,
-    /// patches: supersede an expired base, on which another node's extension rests
-    PatchDropExpiredBase,
+    /// data types: supersede an expired base, on which another node's extension rests
+    CrdtDropExpiredBase,
     /// patches: merge a patch like a whole version
     PatchAsWhole,
     /// patches: omit the entries of the previous patch

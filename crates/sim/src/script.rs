@@ -182,6 +182,9 @@ fn command(words: &[&str]) -> Option<Command> {
         ["HSET", _, field, value] => Command::SetFields([(bytes(field), bytes(value))].into()),
         ["HDEL", _, field] => Command::RemoveFields([bytes(field)].into()),
         ["SADD", _, member] => Command::AddMembers([bytes(member)].into()),
+        ["fill", members] => {
+            Command::AddMembers((0..number(members)).map(|at| bytes(&at.to_string())).collect())
+        }
         ["SREM", _, member] => Command::RemoveMembers([bytes(member)].into()),
         ["ZADD", _, order, "INCR", by, member] => Command::IncrementScore {
             member: bytes(member),
@@ -216,6 +219,7 @@ fn format_reply(read: &str, found: &VisibleObject) -> String {
         ("GET", Some((Value::String(content), _))) => vec![content.body()],
         ("HGETALL", Some((Value::Hash(fields), _))) => fields.into_iter().flat_map(<[_; 2]>::from).collect(),
         ("SMEMBERS", Some((Value::Set(members), _))) => members.into_iter().collect(),
+        ("SCARD", Some((Value::Set(members), _))) => return members.len().to_string(),
         ("ZRANGE", Some((Value::SortedSet(scores), _))) => {
             let mut members: Vec<_> = scores.into_iter().collect();
             members.sort_by_key(|(_, score)| *score);

@@ -684,7 +684,7 @@ impl CrdtState {
         let bytes: usize = self.expired_layers.iter().map(|(_, bytes)| bytes).sum();
         let fits = bytes <= max_bytes
             && self.expired_layers.len() <= MAX_EXPIRED_LAYERS
-            && !planted!(PatchDropExpiredBase);
+            && !planted!(CrdtDropExpiredBase);
         self.expired_layers.iter().filter(move |_| fits).map(|(dot, _)| *dot)
     }
 
