@@ -161,6 +161,7 @@ impl ClusterState {
             self.is_site_scoped(&properties) && properties.needs_one_replica(1)
         };
         layout.has_sites()
+            && self.totals.unverified > 0
             && self.rollback_detector.is_isolated_from(others())
             && others().all(|node| layout.site_of(node) != layout.site_of(local_id))
             && match bucket {

@@ -121,8 +121,8 @@ pub struct RollbackDetector {
     /// Whether the timeout for peers to verify that this node's data was not rolled back
     /// ([`VERIFY_TIMEOUT_US`]) has elapsed.
     deadline_passed: bool,
-    /// Whether [`PROVISIONAL_DELAY_US`] has elapsed.
-    has_waited_for_peers: bool,
+    /// The peers that had confirmed this run when [`PROVISIONAL_DELAY_US`] elapsed, or `None` before that.
+    confirmed_in_time: Option<BTreeSet<NodeId>>,
 }
 
 impl RollbackDetector {
@@ -148,7 +148,7 @@ impl RollbackDetector {
             positions_batch: BatchSeq::default(),
             confirmed_by: BTreeSet::new(),
             deadline_passed: false,
-            has_waited_for_peers: false,
+            confirmed_in_time: None,
         })
     }
 
@@ -256,13 +256,15 @@ impl RollbackDetector {
     }
 
     /// Records that [`PROVISIONAL_DELAY_US`] has elapsed.
-    pub const fn on_provisional_delay(&mut self) {
-        self.has_waited_for_peers = true;
+    pub fn on_provisional_delay(&mut self) {
+        self.confirmed_in_time = Some(self.confirmed_by.clone());
     }
 
-    /// Returns `true` if none of `others` has confirmed this run, although [`PROVISIONAL_DELAY_US`] has elapsed.
+    /// Returns `true` if none of `others` has confirmed this run within [`PROVISIONAL_DELAY_US`].
+    ///
+    /// A later confirmation changes nothing, or the node would stop serving while it waits for the remaining owners.
     pub fn is_isolated_from(&self, mut others: impl Iterator<Item = NodeId>) -> bool {
-        self.has_waited_for_peers && !others.any(|node| self.confirmed_by.contains(&node))
+        self.confirmed_in_time.as_ref().is_some_and(|confirmed| !others.any(|node| confirmed.contains(&node)))
     }
 
     /// Returns `true` if enough of the other owners have confirmed that this node was not rolled back.

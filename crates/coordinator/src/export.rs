@@ -29,7 +29,7 @@ use gramme_wire::peer::{CompareRange, CompareRangeReply, DiskPressure, Leaves, L
 
 use crate::Coordinator;
 use crate::key_read::KeyReader;
-use crate::list::BucketReads;
+use crate::list::{BucketReads, UnverifiedReplicas};
 use crate::round::Round;
 use crate::site::RangeQuorum;
 use crate::table::Request;
@@ -199,8 +199,11 @@ impl Coordinator {
         let Some(export) = self.exports.get_mut(id) else { return debug_panic!("the export has ended") };
         let PendingExport { partition, kind, sources, .. } = export.state;
         let Stage::Collecting(round) = &mut export.state.stage else { return };
-        let reads =
-            BucketReads { r: Quorum::Majority, coordinator: CoordinatorScope::Site, is_provisional: false };
+        let reads = BucketReads {
+            r: Quorum::Majority,
+            coordinator: CoordinatorScope::Site,
+            unverified: UnverifiedReplicas::Replace,
+        };
         let owners = RangeQuorum::new(local, reads).owner_set(local, partition);
         let quorum = local.cluster.map.quorum(partition).min(owners.required.into());
         if round.must_wait(local, sources, quorum) {

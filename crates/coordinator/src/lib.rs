@@ -53,7 +53,7 @@ use crate::table::RequestTable;
 use crate::watch::Watches;
 
 pub use export::{ClientExport, ExportKind, hash_range_in};
-pub use list::BucketReads;
+pub use list::{BucketReads, UnverifiedReplicas};
 pub use memory::InFlightMemory;
 pub use route::coordinator_shares;
 

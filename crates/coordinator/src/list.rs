@@ -231,8 +231,17 @@ pub struct BucketReads {
     pub r: Quorum,
     /// `Cluster` if any of the buckets has one coordinator for all sites.
     pub coordinator: CoordinatorScope,
-    /// Whether this node's provisional replicas count.
-    pub is_provisional: bool,
+    pub unverified: UnverifiedReplicas,
+}
+
+/// The use that a read of many keys makes of this node's replicas while they are unverified after a restart.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum UnverifiedReplicas {
+    /// They count, because they are provisional.
+    Count,
+    /// The read waits for their verification instead of using another site, which may lack this one's writes.
+    Await,
+    Replace,
 }
 
 impl BucketReads {
@@ -267,7 +276,10 @@ impl BucketReads {
         Some(Self {
             r: if is_majority { Quorum::Majority } else { Quorum::Count(count(largest)) },
             coordinator,
-            is_provisional: cluster.lists_provisionally(bucket_type, bucket),
+            unverified: match cluster.lists_provisionally(bucket_type, bucket) {
+                true => UnverifiedReplicas::Count,
+                false => UnverifiedReplicas::Await,
+            },
         })
     }
 }

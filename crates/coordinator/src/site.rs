@@ -21,7 +21,7 @@ use gramme_shard::ShardContext;
 use gramme_step::{Instant, StepContext, Timer};
 
 use crate::Coordinator;
-use crate::list::BucketReads;
+use crate::list::{BucketReads, UnverifiedReplicas};
 
 /// The interval at which the requests in site scope are checked, in microseconds.
 const CHECK_INTERVAL_US: u64 = 100_000;
@@ -171,27 +171,22 @@ pub(crate) struct RangeQuorum {
     /// The site that serves the request, or `None` for the whole cluster.
     site: Option<NodeId>,
     outlook: Outlook,
-    /// The result of [`ClusterState::lists_provisionally`] when the request started.
-    is_provisional: bool,
+    unverified: UnverifiedReplicas,
 }
 
 impl RangeQuorum {
     /// Chooses the local site if it can serve all partitions, and otherwise the nearest one that can.
     pub(crate) fn new(local: &ShardContext<'_>, reads: BucketReads) -> Self {
-        let BucketReads { r, coordinator, is_provisional } = reads;
+        let BucketReads { r, coordinator, unverified } = reads;
         let extent = Extent::of_read(local, coordinator, QuorumSpec::new(r, QuorumScope::Cluster));
-        Self { r, extent, site: None, outlook: Outlook::Ready, is_provisional }.chosen(local)
+        Self { r, extent, site: None, outlook: Outlook::Ready, unverified }.chosen(local)
     }
 
     /// Returns the best quorum for the current state of the owners.
     pub(crate) fn chosen(self, local: &ShardContext<'_>) -> Self {
         let cluster = local.cluster;
         let map = &cluster.map;
-        let at = |site: NodeId| {
-            let outlooks =
-                map.representative_partitions().iter().map(|id| self.quorum_at(local, site, *id).0);
-            Self { site: Some(site), outlook: outlooks.max().unwrap_or(Outlook::Unavailable), ..self }
-        };
+        let at = |site: NodeId| self.at(local, site);
         if self.extent == Extent::Cluster {
             return self;
         }
@@ -206,7 +201,21 @@ impl RangeQuorum {
         let best = sites.into_iter().map(at).min_by_key(|quorum| quorum.outlook);
         // While all data moves to new sites, only the whole cluster has a quorum of every partition.
         let all = Self { site: None, outlook: Outlook::Ready, ..self };
-        best.filter(|best| best.outlook != Outlook::Unavailable).unwrap_or(all)
+        let Some(best) = best.filter(|best| best.outlook != Outlook::Unavailable) else { return all };
+        // The owners at the other site verify the local replicas within seconds.
+        let is_awaited = |own: &Self| {
+            let once_verified = Self { unverified: UnverifiedReplicas::Count, ..self };
+            self.unverified == UnverifiedReplicas::Await
+                && cluster.totals.recovering == 0
+                && own.site.is_some_and(|site| once_verified.at(local, site).outlook != Outlook::Unavailable)
+        };
+        own.filter(is_awaited).map_or(best, |own| Self { outlook: Outlook::Undecided, ..own })
+    }
+
+    fn at(self, local: &ShardContext<'_>, site: NodeId) -> Self {
+        let partitions = local.cluster.map.representative_partitions();
+        let outlooks = partitions.iter().map(|id| self.quorum_at(local, site, *id).0);
+        Self { site: Some(site), outlook: outlooks.max().unwrap_or(Outlook::Unavailable), ..self }
     }
 
     fn quorum_at(
@@ -217,7 +226,7 @@ impl RangeQuorum {
     ) -> (Outlook, QuorumScope) {
         // The partition may belong to another shard.
         let is_eligible = local.cluster.totals.all_eligible
-            || self.is_provisional
+            || self.unverified == UnverifiedReplicas::Count
             || local.store.owns(partition) && local.store.check_eligible(partition).is_ok();
         let view = site_view(local, QuorumSpec::new(self.r, QuorumScope::Cluster));
         let (outlook, quorum) = view.quorum_at(site, partition, is_eligible);

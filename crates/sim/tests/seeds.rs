@@ -160,6 +160,10 @@ fn regression_seeds_of_sites_serve_alone() {
         7_100_745,
         // A listing failed, because a witness had connected to a restarted owner first.
         7_101_101, 7_101_307,
+        // The only node of a site listed the keys of another site while its own replicas were being verified.
+        8_200_984, 8_201_651,
+        // A provisional node stopped serving when the first other owner returned.
+        8_200_194,
     ];
     for seed in found {
         let settings = Settings { only_phase: Some(Phase::Sites), ..Settings::from_seed(seed, 5_000) };
