@@ -223,7 +223,7 @@ impl Sites<'_, '_> {
         catch_up(&self.operator.cluster)?;
         match event {
             SiteEvent::Healthy | SiteEvent::Destroy => {}
-            SiteEvent::Upgrade => self.upgrade()?,
+            SiteEvent::Upgrade => self.expect_waits(Self::upgrade)?,
             // The new site has no cores of its own, so filling it takes CPU time from the clients of the others.
             SiteEvent::ThirdSite => self.expect_waits(Self::add_third_site)?,
             SiteEvent::Lossy => self.set_links(LOSSY),
@@ -294,11 +294,11 @@ impl Sites<'_, '_> {
         self.operator.wait_with("transfers --watch")
     }
 
-    /// With the zone layout, a site needs the other one while a node restarts.
+    /// Until the layout has sites, requests can wait for the other zone.
     fn upgrade(&mut self) -> anyhow::Result<()> {
         self.set_has_all_nodes(false);
         self.operator.cluster.set_binary(self.binary);
-        self.expect_waits(|sites| sites.operator.restart_all())?;
+        self.operator.restart_all()?;
         self.operator.deploy();
         self.set_has_all_nodes(true);
         self.operator.commit("plan upgrade")?;
