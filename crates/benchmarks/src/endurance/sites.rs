@@ -143,7 +143,7 @@ pub(super) struct Sites<'a, 'b> {
     pub(super) links: [Link; 2],
     /// The binary under test.
     pub(super) binary: &'b Path,
-    /// The periods of the record in which requests wait for a node that is stopping or has just failed, or for CPU time.
+    /// The periods of the record in which requests wait for a node that is stopping or has just failed.
     pub(super) expected_waits: Vec<Range<Duration>>,
 }
 
@@ -224,8 +224,7 @@ impl Sites<'_, '_> {
         match event {
             SiteEvent::Healthy | SiteEvent::Destroy => {}
             SiteEvent::Upgrade => self.expect_waits(Self::upgrade)?,
-            // The new site has no cores of its own, so filling it takes CPU time from the clients of the others.
-            SiteEvent::ThirdSite => self.expect_waits(Self::add_third_site)?,
+            SiteEvent::ThirdSite => self.add_third_site()?,
             SiteEvent::Lossy => self.set_links(LOSSY),
             SiteEvent::Slow => {
                 self.set_links(LinkConditions { bytes_per_second: Some(healthy_rate / 2), ..HEALTHY });
