@@ -148,22 +148,18 @@ impl ClusterState {
     /// A node that has started alone serves no other keys, whatever quorums a request names. It may run on an old copy of its
     /// directory, with users that were since removed.
     pub fn needs_one_replica(&self, key: &Key) -> bool {
-        self.properties(key)
-            .is_some_and(|properties| properties.needs_one_replica(self.replicas_for(&properties)))
+        self.properties(key).is_some_and(|properties| self.is_one_replica_enough(&properties))
     }
 
     /// Returns `true` if this node's provisional replicas count for its own listings and index queries of one bucket, or of
-    /// all buckets of a type. It must be the only member of its site, which could otherwise not serve them alone.
+    /// all buckets of a type.
     pub fn lists_provisionally(&self, bucket_type: &str, bucket: Option<&[u8]>) -> bool {
-        let (layout, local_id) = (self.map.layout(), self.links.local_id);
-        let others = || layout.members().iter().map(|member| member.id).filter(|node| *node != local_id);
         let needs_one = |properties: BucketProperties| {
-            self.is_site_scoped(&properties) && properties.needs_one_replica(1)
+            self.is_site_scoped(&properties) && self.is_one_replica_enough(&properties)
         };
-        layout.has_sites()
+        self.map.layout().has_sites()
             && self.totals.unverified > 0
-            && self.rollback_detector.is_isolated_from(others())
-            && others().all(|node| layout.site_of(node) != layout.site_of(local_id))
+            && self.rollback_detector.is_isolated_from(self.map.others(self.links.local_id))
             && match bucket {
                 Some(bucket) => self.buckets.get(bucket_type, bucket).is_some_and(needs_one),
                 None => self.buckets.all_of_type(bucket_type).all(needs_one),
@@ -178,12 +174,23 @@ impl ClusterState {
             && [r, w, pr, pw].into_iter().all(|quorum| self.map.fits_site(self.links.local_id, quorum))
     }
 
-    /// Returns the number of replicas to which the quorums of a bucket refer at this node.
-    pub fn replicas_for(&self, properties: &BucketProperties) -> u8 {
-        match self.is_site_scoped(properties) {
-            true => self.map.local_replicas(self.links.local_id),
+    /// Returns `true` if one replica can be the quorums of a bucket at this node.
+    pub fn is_one_replica_enough(&self, properties: &BucketProperties) -> bool {
+        let local_replicas = self.map.local_replicas(self.links.local_id);
+        properties.needs_one_replica(match self.is_site_scoped(properties) {
+            // A site of two excuses a failed owner.
+            true if local_replicas == 2 => 1,
+            true => local_replicas,
             false => self.map.replication_factor(),
-        }
+        })
+    }
+
+    /// Returns `true` if enough members have confirmed that this node's replica of `partition` was not rolled back.
+    pub fn is_verified(&self, partition: PartitionId) -> bool {
+        let (layout, local_id) = (self.map.layout(), self.links.local_id);
+        let is_at_site = |node: &NodeId| layout.has_sites() && self.link(*node).is_at_local_site();
+        let at_site = self.map.others(local_id).filter(is_at_site);
+        self.rollback_detector.is_verified(layout.other_owners(partition, local_id), at_site)
     }
 
     /// Returns `false` if this node has reached no peer since it started, unless `key` [needs only one replica](Self::needs_one_replica).

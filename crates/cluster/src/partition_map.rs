@@ -189,7 +189,7 @@ impl PartitionMap {
     }
 
     /// Returns all members except `local_id`.
-    pub fn others(&self, local_id: NodeId) -> impl Iterator<Item = NodeId> + '_ {
+    pub fn others(&self, local_id: NodeId) -> impl Iterator<Item = NodeId> + Clone + '_ {
         self.members().iter().map(|member| member.id).filter(move |id| *id != local_id)
     }
 

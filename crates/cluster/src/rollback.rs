@@ -23,8 +23,8 @@
 //! After a restart, a replica does not count toward quorums until other owners have responded
 //! ([`RollbackDetector::is_verified`]). Otherwise it would take part in quorums until one of them reported
 //! the rollback. It waits for all other owners of the partition. After [`VERIFY_TIMEOUT_US`], one of them is
-//! enough, so that a node can serve while another is down. A rollback that only an unreachable node can
-//! detect is found when that node reconnects.
+//! enough, so that a node can serve while another is down. So is any other member of its site, because all other
+//! owners may be elsewhere. A rollback that only an unreachable node can detect is found when that node reconnects.
 //!
 //! If no other owner responds within [`PROVISIONAL_DELAY_US`], the replica becomes *provisional*. It stays
 //! unverified, but its own node counts it for the gets and puts that need no other replica (`docs/causality.md`).
@@ -267,11 +267,15 @@ impl RollbackDetector {
         self.confirmed_in_time.as_ref().is_some_and(|confirmed| !others.any(|node| confirmed.contains(&node)))
     }
 
-    /// Returns `true` if enough of the other owners have confirmed that this node was not rolled back.
-    pub fn is_verified(&self, mut others: impl Iterator<Item = NodeId> + Clone) -> bool {
-        let has_others = others.clone().next().is_some();
-        let all = others.clone().all(|node| self.confirmed_by.contains(&node));
-        all || !has_others || self.deadline_passed && others.any(|node| self.confirmed_by.contains(&node))
+    /// Returns `true` if all other `owners` have confirmed that this node was not rolled back. After the deadline, one of them
+    /// is enough, or one of the other members `at_site`.
+    pub fn is_verified(
+        &self,
+        owners: impl Iterator<Item = NodeId> + Clone,
+        at_site: impl Iterator<Item = NodeId>,
+    ) -> bool {
+        let has_confirmed = |node| self.confirmed_by.contains(&node);
+        owners.clone().all(has_confirmed) || self.deadline_passed && owners.chain(at_site).any(has_confirmed)
     }
 
     /// Checks whether this node's data was rolled back, by looking up a log position echoed by a peer in the
@@ -374,6 +378,7 @@ mod tests {
     use gramme_ring::change::LayoutId;
     use gramme_ring::{Member, Partitioner, PlanRequest, plan};
     use gramme_wire::peer::DiskPressure;
+    use std::iter::{empty, once};
 
     use super::*;
 
@@ -523,12 +528,13 @@ mod tests {
     fn restart_is_verified_by_all_peers_or_one_after_timeout() {
         let mut node = start_run(None, 0, 1);
         let others = [B, NodeId(3)];
-        let is_verified = |node: &RollbackDetector| node.is_verified(others.into_iter());
-        assert!(node.is_verified(std::iter::empty()) && !is_verified(&node));
+        let is_verified_by_site = |node: &RollbackDetector| node.is_verified(once(NodeId(3)), once(B));
+        let is_verified = |node: &RollbackDetector| node.is_verified(others.into_iter(), empty());
+        assert!(node.is_verified(empty(), empty()) && !is_verified(&node));
         node.record_confirmation(B);
-        assert!(!is_verified(&node));
+        assert!(!is_verified(&node) && !is_verified_by_site(&node));
         node.on_deadline();
-        assert!(is_verified(&node));
+        assert!(is_verified(&node) && is_verified_by_site(&node));
         let mut alone = start_run(None, 0, 1);
         alone.on_deadline();
         assert!(!is_verified(&alone), "at least one peer must confirm");

@@ -386,11 +386,7 @@ impl GlobalStep<'_> {
             return;
         }
         self.for_each_shard(|cluster, Shard { cx, store, .. }| {
-            let local_id = cx.local_id();
-            let layout = cluster.map.layout();
-            store.mark_verified(cx, |partition| {
-                cluster.rollback_detector.is_verified(layout.other_owners(partition, local_id))
-            });
+            store.mark_verified(cx, |partition| cluster.is_verified(partition));
         });
         self.propagate_eligibility();
         if self.all_eligible() {

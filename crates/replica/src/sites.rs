@@ -119,7 +119,7 @@ impl GlobalStep<'_> {
         let cluster = &*self.cluster;
         let local_id = self.shard.cx.local_id();
         cluster.is_site_scoped(properties).then(|| {
-            let is_provisional = properties.needs_one_replica(cluster.replicas_for(properties));
+            let is_provisional = cluster.is_one_replica_enough(properties);
             let is_served = |partition: PartitionId, quorum, primaries| {
                 let store = &self.shard_of(partition).store;
                 let is_eligible = store.check_eligible(partition).is_ok()

@@ -95,9 +95,7 @@ impl ShardContext<'_> {
         let Self { cx, cluster, store } = self;
         !store.has_lost_acceptor_state()
             && !cluster.has_layout_conflict(cx.local_id(), cx.now.monotonic)
-            && cluster
-                .rollback_detector
-                .is_verified(cluster.map.others(cx.local_id()).collect::<Vec<_>>().into_iter())
+            && cluster.rollback_detector.is_verified(cluster.map.others(cx.local_id()), std::iter::empty())
     }
 
     /// Records the current actor epoch that a partition's owner reports in a reply, or requests the sender's

@@ -73,6 +73,40 @@ fn site_of_one_node_lists_keys_after_isolated_restart() -> anyhow::Result<()> {
     Ok(())
 }
 
+#[test]
+fn site_of_two_serves_after_isolated_restart_of_one_node() -> anyhow::Result<()> {
+    supervise!();
+    let mut cluster = TestCluster::builder(4).layout(TWO_SITES.to_owned()).start()?;
+    RawClient::connect(cluster.redis(3))?.expect("MSET a 1 b 2\nDEL b", "+OK|:1|")?;
+    (0..4).try_for_each(|at| cluster.kill(at))?;
+    cluster.restart(2)?;
+    cluster.http(2).wait_for_status("the node serves alone", |status| status.ready)?;
+    RawClient::connect(cluster.redis(2))?.expect("KEYS *\nINCR b\nSET a 3", "*1|$1|a|:1|+OK|")?;
+
+    cluster.restart(3)?;
+    cluster.http(3).wait_for_status("the other node serves", |status| status.ready)?;
+    RawClient::connect(cluster.redis(3))?.expect("INCR a\nINCR b", ":4|:2|")
+}
+
+#[test]
+fn nodes_of_site_with_one_replica_verify_each_other() -> anyhow::Result<()> {
+    supervise!();
+    let layout = r#"
+        sites = { north = { replicas = 1 }, south = { replicas = 1 } }
+        members = { n1 = { site = "north" }, n2 = { site = "south" }, n3 = { site = "south" } }
+    "#;
+    let mut cluster = TestCluster::builder(3).layout(layout.to_owned()).start()?;
+    let increments = (0..20).map(|key| format!("INCR {key}")).collect::<Vec<_>>().join("\n");
+    RawClient::connect(cluster.redis(1))?.expect(&increments, &":1|".repeat(20))?;
+    (0..3).try_for_each(|at| cluster.kill(at))?;
+    (1..3).try_for_each(|at| cluster.restart(at))?;
+    for at in 1..3 {
+        cluster.http(at).wait_for_status("the site serves alone", |status| status.ready)?;
+    }
+    RawClient::connect(cluster.redis(2))?.expect(&increments, &":2|".repeat(20))?;
+    RawClient::connect(cluster.redis(1))?.expect("DBSIZE", ":20|")
+}
+
 /// The north claims a hash with `RENAME`, and stores other keys back into themselves, while the south adds to them.
 #[test]
 fn collectors_lose_no_increment_of_other_site() -> anyhow::Result<()> {

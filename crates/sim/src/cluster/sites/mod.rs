@@ -2,7 +2,8 @@
 //!
 //! A new cluster with two or three sites runs through *episodes*. In each, a site may be isolated, and every site may have one
 //! fault of its own. The faults begin and end at different times, and last longer than every timeout. Some runs begin with a zone
-//! layout and convert it, and some add a site and remove it again. `workload.rs` sends the requests and checks their results.
+//! layout and convert it, and some add a site and remove it again. In the last episode, a whole site restarts.
+//! `workload.rs` sends the requests and checks their results.
 
 mod layouts;
 mod workload;
@@ -53,6 +54,11 @@ enum SiteFault {
     SlowDisk(usize),
     /// Two nodes of the site lose each other, but both reach other sites.
     BrokenLink(usize, usize),
+    /// All nodes of the site restart at once, except for one that may stay down.
+    Restart {
+        site: usize,
+        stays_down: Option<usize>,
+    },
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -87,6 +93,9 @@ impl Cluster {
         let mut shapes = [(); 2].map(|()| SHAPES[rng.random_range(0..SHAPES.len())]).to_vec();
         let third = [None, None, Some((0, 1)), Some((1, 1)), Some((2, 2))][rng.random_range(0..5)];
         shapes.extend(third);
+        if shapes[0] == (1, 1) && fork(self.settings.seed, "spread site").random() {
+            shapes[0] = (1, 2);
+        }
         let has_extra_site = third.is_none() && rng.random();
         shapes.extend(has_extra_site.then(|| SHAPES[rng.random_range(0..2)]));
         let mut nodes = 0;
@@ -133,16 +142,19 @@ impl SitesCheck {
                 self.cluster.network.configure_links(near, remote, link);
             }
         }
-        for site in self.sites.iter().filter(|site| site.site.replicas == 1) {
-            // No other owner can confirm the data of such a node if it restarts while it is isolated.
+        for site in self.sites.iter().filter(|site| site.nodes.len() == 1) {
+            // No other member can confirm the data of such a node if it restarts while it is isolated.
             self.cluster.accept_rollback_risk(site.nodes[0]);
         }
         self.bootstrap()?;
         self.run_healthy(5 * SECOND_US)?;
         for _ in 0..2 {
-            self.run_episode()?;
+            let disturbances = self.random_disturbances();
+            self.run_episode(disturbances)?;
         }
         self.add_and_remove_site()?;
+        let disturbances = self.random_restart();
+        self.run_episode(disturbances)?;
         self.check_totals()
     }
 
@@ -152,13 +164,26 @@ impl SitesCheck {
         others.flat_map(|remote| site.nodes.iter().map(move |near| (*near, remote))).collect()
     }
 
-    fn run_episode(&mut self) -> Check {
+    fn random_disturbances(&mut self) -> Vec<Disturbance> {
         let isolated = self.rng.random_bool(0.6).then(|| self.rng.random_range(0..self.sites.len()));
         let mut disturbances = Vec::from_iter(isolated.map(Disturbance::Isolation));
         for site in 0..self.sites.len() {
             let fault = self.random_fault(site, isolated.is_none(), &disturbances);
             disturbances.extend(fault.map(Disturbance::Fault));
         }
+        disturbances
+    }
+
+    /// Returns the restart of one of the first two sites, which is usually isolated.
+    fn random_restart(&mut self) -> Vec<Disturbance> {
+        let site = self.rng.random_range(0..2);
+        let SiteNodes { site: Site { replicas, .. }, nodes } = &self.sites[site];
+        let stays_down = nodes.choose(&mut self.rng).copied().filter(|_| *replicas > 1 && self.rng.random());
+        let isolation = self.rng.random_bool(0.8).then_some(Disturbance::Isolation(site));
+        isolation.into_iter().chain([Disturbance::Fault(SiteFault::Restart { site, stays_down })]).collect()
+    }
+
+    fn run_episode(&mut self, mut disturbances: Vec<Disturbance>) -> Check {
         disturbances.shuffle(&mut self.rng);
         for &disturbance in &disturbances {
             self.begin(disturbance);
@@ -185,8 +210,10 @@ impl SitesCheck {
             others.iter().any(|other| matches!(other, Disturbance::Fault(SiteFault::BrokenLink(..))));
         let has_lost_disk =
             others.iter().any(|other| matches!(other, Disturbance::Fault(SiteFault::LostDisk(_))));
+        // Such a site needs another one for the keys of a failed node.
+        let needs_all_nodes = site.replicas == 1 && nodes.len() > 1;
         match self.rng.random_range(0..8) {
-            _ if is_alone => None,
+            _ if is_alone || needs_all_nodes => None,
             0..3 => Some(SiteFault::Crash(chosen[0])),
             3 if site.replicas > 1 && !has_lost_disk => Some(SiteFault::LostDisk(chosen[0])),
             4 if site.replicas > 1 => Some(SiteFault::SlowDisk(chosen[0])),
@@ -221,6 +248,9 @@ impl SitesCheck {
                 self.crash(node);
                 self.cluster.nodes[node].disk.lose();
             }
+            Disturbance::Fault(SiteFault::Restart { site, stays_down }) => {
+                self.restart_site(site, stays_down)
+            }
             Disturbance::Fault(SiteFault::SlowDisk(node)) => {
                 let fault = [Fault::SlowSyncs, Fault::HungReads][self.rng.random_range(0..2)];
                 let slowdown = Slowdown::random(fault, &mut self.rng);
@@ -241,9 +271,11 @@ impl SitesCheck {
                 }
             }
             Disturbance::Fault(SiteFault::BrokenLink(one, other)) => self.restore_link(one, other),
-            Disturbance::Fault(SiteFault::Crash(node) | SiteFault::LostDisk(node)) => {
-                self.cluster.start(node);
-                self.workload.end_exemption(node, self.cluster.now + 2 * TRANSITION_US);
+            Disturbance::Fault(SiteFault::Crash(node) | SiteFault::LostDisk(node)) => self.start(node),
+            Disturbance::Fault(SiteFault::Restart { stays_down, .. }) => {
+                if let Some(node) = stays_down {
+                    self.start(node);
+                }
             }
             Disturbance::Fault(SiteFault::SlowDisk(node)) => {
                 self.cluster.restore_disk_speed(node);
@@ -260,6 +292,25 @@ impl SitesCheck {
         }
         self.workload.exempt(node, self.cluster.now, u64::MAX);
         self.workload.record_crash(node, self.cluster.now);
+    }
+
+    fn start(&mut self, node: usize) {
+        self.cluster.start(node);
+        self.workload.end_exemption(node, self.cluster.now + 2 * TRANSITION_US);
+    }
+
+    fn restart_site(&mut self, site: usize, stays_down: Option<usize>) {
+        let mut nodes = self.sites[site].nodes.clone();
+        for &node in &nodes {
+            self.crash(node);
+        }
+        nodes.retain(|node| Some(*node) != stays_down);
+        if let [only] = nodes[..] {
+            self.cluster.accept_rollback_risk(only);
+        }
+        for node in nodes {
+            self.start(node);
+        }
     }
 
     fn break_link(&mut self, one: usize, other: usize) {
