@@ -269,6 +269,12 @@ impl Replica {
         self.read().cluster.clock.local_offset(now).map_or(0, i64::unsigned_abs)
     }
 
+    /// Returns the round trip to the farthest member that is alive, in microseconds and up to one second.
+    #[must_use]
+    pub fn max_round_trip_us(&self) -> u64 {
+        self.read().cluster.max_round_trip_us()
+    }
+
     /// Returns this node's ID.
     #[must_use]
     pub const fn id(&self) -> NodeId {

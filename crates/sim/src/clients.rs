@@ -126,8 +126,8 @@ pub(crate) const fn timeout_of(request: &ClientRequest) -> u32 {
         | ClientRequest::AllProperties
         | ClientRequest::AddJoinedNode { .. }
         | ClientRequest::SetMetadata(_) => 0,
-        // A request may wait for two polls, each of which adds two round trips of up to a second to its timeout.
-        ClientRequest::Transfers | ClientRequest::PauseTransfers(_) => 2 * (500 + 2 * 1_000),
+        // A request may wait for two polls.
+        ClientRequest::Transfers | ClientRequest::PauseTransfers(_) => 2 * 500,
     }
 }
 

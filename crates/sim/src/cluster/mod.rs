@@ -102,6 +102,8 @@ struct Node {
     frozen: Option<VecDeque<(usize, Input)>>,
     /// The time at which the process last resumed from a pause.
     resumed_at: u64,
+    /// The longest round trip that the node had measured when it began a status poll, in microseconds.
+    poll_round_trip_us: u64,
     /// The offset of the node's wall clock, in microseconds.
     clock_offset: i64,
     /// Whether the node has ever been recovering.
@@ -500,6 +502,7 @@ impl Node {
             timers: [None; MAX_SHARDS],
             frozen: None,
             resumed_at: 0,
+            poll_round_trip_us: 0,
             clock_offset: 0,
             was_recovering: false,
             is_recovering: false,

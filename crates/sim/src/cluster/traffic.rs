@@ -23,6 +23,10 @@ use crate::settings::partitioner;
 /// exact.
 const TIMEOUT_SLACK_US: u64 = 1_000;
 
+const fn needs_poll(request: &ClientRequest) -> bool {
+    matches!(request, ClientRequest::Transfers | ClientRequest::PauseTransfers(_))
+}
+
 impl PendingRequest {
     pub(super) const fn is_at(&self, node: usize) -> bool {
         self.node == node
@@ -230,6 +234,7 @@ impl Cluster {
             self.maybe_watch(&request);
             let pending = PendingRequest { requester, node, at: self.now, request: request.clone() };
             self.pending_requests.insert(request_id, pending);
+            self.record_poll(node, &request);
             self.input(node, Input::Client { request_id, request });
         }
     }
@@ -340,12 +345,27 @@ impl Cluster {
         }
         self.check_context(&pending.request, response);
         let elapsed = self.now - pending.at;
-        let timeout = u64::from(clients::timeout_of(&pending.request)) * 1_000;
+        let timeout = u64::from(clients::timeout_of(&pending.request)) * 1_000
+            + self.poll_allowance_us(pending.node, &pending.request);
         if elapsed > timeout + TIMEOUT_SLACK_US && self.nodes[pending.node].resumed_at < pending.at {
             let description =
                 format!("{:?} took {elapsed} µs, exceeding its timeout of {timeout} µs", pending.request);
             self.record_violation(RuntimeViolation::Unbounded(description));
         }
+        self.record_poll(pending.node, &pending.request);
+    }
+
+    /// Notes the round trip of the status poll that may begin when `request` arrives or ends.
+    fn record_poll(&mut self, node: usize, request: &ClientRequest) {
+        let node = &mut self.nodes[node];
+        if let Some(replica) = node.replica.as_ref().filter(|_| needs_poll(request)) {
+            node.poll_round_trip_us = node.poll_round_trip_us.max(replica.max_round_trip_us());
+        }
+    }
+
+    /// Returns the time that distance adds to the timeout of `request`: two round trips for each of its two polls.
+    fn poll_allowance_us(&self, node: usize, request: &ClientRequest) -> u64 {
+        if needs_poll(request) { 4 * self.nodes[node].poll_round_trip_us } else { 0 }
     }
 
     /// Delivers a response to its client.
