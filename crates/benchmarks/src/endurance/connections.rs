@@ -34,6 +34,9 @@ pub(super) enum Failure {
     /// A request has failed that needs the other site, or whose own site was killed.
     #[error("needs a lost site: {0}")]
     Remote(Box<Failure>),
+    /// A subscriber was disconnected, because it may have missed messages from another site.
+    #[error("unsubscribed: {0}")]
+    Unsubscribed(String),
     /// The reply contradicts what was acknowledged, or is invalid.
     #[error("WRONG: {0}")]
     Wrong(String),
@@ -47,6 +50,11 @@ impl Failure {
     /// Attributes a failure to a site that is unreachable or down. That does not excuse a wrong reply.
     pub(super) fn remote(self) -> Self {
         if matches!(self, Self::Wrong(_) | Self::Remote(_)) { self } else { Self::Remote(Box::new(self)) }
+    }
+
+    /// Classifies the failure of a subscriber in a cluster with sites.
+    pub(super) fn of_subscriber(self) -> Self {
+        if let Self::Reconnected(cause) = self { Self::Unsubscribed(cause) } else { self.remote() }
     }
 
     /// Classifies an error of a connection.

@@ -36,7 +36,7 @@ use self::connections::Failure;
 use self::events::{Event, Operator, STEP_TIMEOUT};
 use self::host::{Host, MONOTONIC_ENV};
 use self::record::{Backlog, NO_EVENT, Recorder, SAMPLE_INTERVAL, Tolerance};
-use self::sites::Sites;
+use self::sites::{SiteEvent, Sites};
 use crate::bench::common::wait_until_idle_within;
 
 /// The name of the binary with which two sites begin.
@@ -69,6 +69,9 @@ pub(crate) struct Args {
     /// Run only these events, in this order
     #[arg(long, value_enum, value_delimiter = ',')]
     only: Vec<Event>,
+    /// With two sites, run only these events after the upgrade
+    #[arg(long, value_enum, value_delimiter = ',', requires = "sites")]
+    site_events: Vec<SiteEvent>,
     /// With two sites, the commit or binary that runs first, and is upgraded under load
     #[arg(long, default_value = "79679427", value_name = "COMMIT|BINARY")]
     upgrade_from: String,
@@ -133,7 +136,7 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
     under_load(application, recorder, &directory, &clients, rate, || match links {
         Some(links) => {
             Sites { operator: &mut operator, clients: &clients, links, binary, expected_waits: Vec::new() }
-                .run(Duration::from_secs(60 * args.minutes))
+                .run(&args.site_events, Duration::from_secs(60 * args.minutes))
         }
         None => run_events(args, &mut operator),
     });
@@ -271,8 +274,8 @@ fn under_load(
         let is_up = || application.sites[application.site_of(number)].is_running.load(Ordering::SeqCst);
         is_up().then(|| step().map_err(|failure| if is_up() { failure } else { failure.remote() }))
     };
-    let needs_both_sites =
-        |failure: Failure| if application.has_two_sites() { failure.remote() } else { failure };
+    let of_subscriber =
+        |failure: Failure| if application.has_two_sites() { failure.of_subscriber() } else { failure };
     let listen = |number: usize, step: &mut dyn FnMut() -> Result<(), Failure>| {
         while is_running() {
             match at_site(number, step) {
@@ -308,14 +311,14 @@ fn under_load(
         for number in 0..LISTENERS {
             let mut subscriber = Subscriber::new(application, number);
             let mut watcher = Watcher::new(application, number);
-            scope.spawn(move || listen(number, &mut || subscriber.step().map_err(needs_both_sites)));
+            scope.spawn(move || listen(number, &mut || subscriber.step().map_err(of_subscriber)));
             scope.spawn(move || listen(number, &mut || watcher.step()));
             if application.has_two_sites() {
                 let mut client = Client::new(application, CLIENTS + number);
                 scope.spawn(move || {
                     listen(CLIENTS + number, &mut || {
                         sleep(RECONNECT_DELAY);
-                        client.step_locks().map_err(needs_both_sites)
+                        client.step_locks().map_err(Failure::remote)
                     });
                 });
             }

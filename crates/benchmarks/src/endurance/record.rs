@@ -26,7 +26,9 @@ pub(super) const LATE: Duration = Duration::from_secs(1);
 pub(super) enum Tolerance {
     Nothing,
     Reconnections,
-    /// Only [`Failure::Remote`].
+    /// Only [`Failure::Unsubscribed`].
+    LostSubscriptions,
+    /// Those, and [`Failure::Remote`].
     RemoteFailures,
     Failures,
 }
@@ -39,13 +41,14 @@ pub(super) struct Results {
     pub(super) rejected: u64,
     pub(super) unknown: u64,
     pub(super) remote: u64,
+    pub(super) unsubscribed: u64,
     pub(super) wrong: u64,
 }
 
 impl Default for Results {
     fn default() -> Self {
         let latencies = Histogram::new(2).expect("the precision is valid");
-        Self { latencies, reconnected: 0, rejected: 0, unknown: 0, remote: 0, wrong: 0 }
+        Self { latencies, reconnected: 0, rejected: 0, unknown: 0, remote: 0, unsubscribed: 0, wrong: 0 }
     }
 }
 
@@ -65,6 +68,7 @@ impl Results {
             Failure::Rejected(_) => &mut self.rejected,
             Failure::Unknown(_) => &mut self.unknown,
             Failure::Remote(_) => &mut self.remote,
+            Failure::Unsubscribed(_) => &mut self.unsubscribed,
             Failure::Wrong(_) => &mut self.wrong,
         };
         *count += 1;

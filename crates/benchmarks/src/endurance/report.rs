@@ -241,7 +241,7 @@ pub(super) fn replication(record: &Record) -> String {
                 (*name).to_owned(),
                 format!("{:.1}", catch_up.as_secs_f64()),
                 format!("{ratio:.1}"),
-                results.remote.to_string(),
+                (results.remote + results.unsubscribed).to_string(),
             ]);
         }
     }
@@ -254,9 +254,11 @@ pub(super) fn problems(record: &Record, memory_budget_bytes: u64) -> Vec<String>
     for Period { name, tolerance, start, results, backlog, .. } in &record.periods {
         // The other nodes must keep serving.
         let excess = |count: u64| count.saturating_sub(results.latencies.len() / 4);
+        let local = results.wrong + results.failed() + results.reconnected;
         let count = match tolerance {
-            Tolerance::Nothing => results.wrong + results.failed() + results.reconnected + results.remote,
-            Tolerance::RemoteFailures => results.wrong + results.failed() + results.reconnected,
+            Tolerance::Nothing => local + results.remote + results.unsubscribed,
+            Tolerance::LostSubscriptions => local + results.remote,
+            Tolerance::RemoteFailures => local,
             Tolerance::Reconnections => results.wrong + results.failed() + excess(results.reconnected),
             Tolerance::Failures => results.wrong + excess(results.failed() + results.reconnected),
         };

@@ -45,8 +45,8 @@ const BROKEN: LinkConditions = LinkConditions { loss: 100, ..HEALTHY };
 /// The number of sessions that both sites have before an event, and that one of them deletes during it.
 const SHARED_SESSIONS: usize = 100;
 
-#[derive(Clone, Copy, Debug, PartialEq)]
-enum SiteEvent {
+#[derive(Clone, Copy, Debug, PartialEq, clap::ValueEnum)]
+pub(super) enum SiteEvent {
     Upgrade,
     Healthy,
     Lossy,
@@ -148,15 +148,23 @@ pub(super) struct Sites<'a, 'b> {
 }
 
 impl Sites<'_, '_> {
-    /// Runs all events. Their faults last for `duration` in total.
-    pub(super) fn run(&mut self, duration: Duration) -> anyhow::Result<()> {
+    /// Runs all events, or only the `selected` ones and those that they need. Their faults last for `duration` in total.
+    pub(super) fn run(&mut self, selected: &[SiteEvent], duration: Duration) -> anyhow::Result<()> {
         let Operator { application, recorder, .. } = *self.operator;
-        let total_minutes: u32 = EVENTS.iter().map(|(.., minutes)| minutes).sum();
+        let is_needed = |event: SiteEvent| {
+            event == SiteEvent::Upgrade || event == SiteEvent::Healthy && selected.contains(&SiteEvent::Slow)
+        };
+        let mut events = EVENTS.to_vec();
+        events.retain(|(event, ..)| selected.is_empty() || selected.contains(event) || is_needed(*event));
+        let total_minutes: u32 = events.iter().map(|(.., minutes)| minutes).sum();
         let mut healthy_rate = 0;
-        for (event, name, minutes) in EVENTS {
+        let mut past = Vec::new();
+        for (event, name, minutes) in events {
+            past.push(event);
             let tolerance = match event {
                 SiteEvent::Upgrade => Tolerance::Reconnections,
                 SiteEvent::Healthy => Tolerance::Nothing,
+                SiteEvent::ThirdSite => Tolerance::LostSubscriptions,
                 _ => Tolerance::RemoteFailures,
             };
             recorder.begin(name, tolerance);
@@ -174,15 +182,19 @@ impl Sites<'_, '_> {
             let written_bytes = application.written_bytes() - written_bytes_before;
             recorder.record_replication(Replication { catch_up, link_bytes, written_bytes });
             for checked in
-                [application.check_waits(), self.compare_sites(event), self.check_remote_requests()]
+                [application.check_waits(), self.compare_sites(&past), self.check_remote_requests()]
             {
                 if let Err(error) = checked {
                     recorder.fail(error.context(name));
                 }
             }
         }
-        // A brief stall of all requests, as when the link breaks, is too small a part of its event.
-        let record = recorder.lock();
+        self.check_stalls()
+    }
+
+    /// Checks each sample, because a brief stall of all requests, as when the link breaks, is too small a part of its event.
+    fn check_stalls(&self) -> anyhow::Result<()> {
+        let record = self.operator.recorder.lock();
         let mut stalls = Vec::new();
         for Sample { end, results, steal_percent, .. } in &record.samples {
             let is_expected =
@@ -223,7 +235,7 @@ impl Sites<'_, '_> {
         catch_up(&self.operator.cluster)?;
         match event {
             SiteEvent::Healthy | SiteEvent::Destroy => {}
-            SiteEvent::Upgrade => self.expect_waits(Self::upgrade)?,
+            SiteEvent::Upgrade => self.upgrade()?,
             SiteEvent::ThirdSite => self.add_third_site()?,
             SiteEvent::Lossy => self.set_links(LOSSY),
             SiteEvent::Slow => {
@@ -293,11 +305,10 @@ impl Sites<'_, '_> {
         self.operator.wait_with("transfers --watch")
     }
 
-    /// Until the layout has sites, requests can wait for the other zone.
     fn upgrade(&mut self) -> anyhow::Result<()> {
         self.set_has_all_nodes(false);
         self.operator.cluster.set_binary(self.binary);
-        self.operator.restart_all()?;
+        self.expect_waits(|sites| sites.operator.restart_all())?;
         self.operator.deploy();
         self.set_has_all_nodes(true);
         self.operator.commit("plan upgrade")?;
@@ -447,8 +458,8 @@ impl Sites<'_, '_> {
         Ok(())
     }
 
-    /// Pauses the load, and checks the clients' recent writes, the counters, and the shared sessions of all events up to `last`.
-    fn compare_sites(&self, last: SiteEvent) -> anyhow::Result<()> {
+    /// Pauses the load, and checks the clients' recent writes, the counters, and the shared sessions of the `past` events.
+    fn compare_sites(&self, past: &[SiteEvent]) -> anyhow::Result<()> {
         let mut paused: Vec<_> = self.clients.iter().map(Mutex::lock).collect();
         catch_up(&self.operator.cluster)?;
         concurrently(paused.iter_mut().map(|client| &mut **client), |client| Ok(client.verify_changes()?))?;
@@ -458,16 +469,11 @@ impl Sites<'_, '_> {
             application.read_counters(&mut north)? == application.read_counters(&mut south)?,
             "the sites' counters differ"
         );
-        for (event, ..) in EVENTS {
-            for SharedSession { key, is_rewritten, .. } in shared_sessions(event) {
-                let expected: &[u8] = if is_rewritten { b"new" } else { b"" };
-                for connections in [&mut north, &mut south] {
-                    let found = connections.redis(&["GET", &key])?;
-                    ensure!(found.strings().concat() == expected, "{key} is {found}");
-                }
-            }
-            if event == last {
-                break;
+        for SharedSession { key, is_rewritten, .. } in past.iter().copied().flat_map(shared_sessions) {
+            let expected: &[u8] = if is_rewritten { b"new" } else { b"" };
+            for connections in [&mut north, &mut south] {
+                let found = connections.redis(&["GET", &key])?;
+                ensure!(found.strings().concat() == expected, "{key} is {found}");
             }
         }
         Ok(())
