@@ -320,9 +320,9 @@ fn with_restart_advice(mut check: HealthCheck, status: &StatusResponse) -> Healt
     let is_ineligible = |node: &MemberStatus| node.id == status.node && node.quorum_eligible == Some(false);
     let has_down_member = status.nodes.iter().any(|node| node.state == NodeState::Down);
     if has_down_member && status.partitions_recovering == 0 && status.nodes.iter().any(is_ineligible) {
-        check.message += "\nThis node's replicas are unverified until another owner responds. They serve only buckets \
-             with the properties r=1 and w=1. Updates of values from before the restart, such as INCR, also need the \
-             setting `allow_provisional_updates` (docs/troubleshooting.md).";
+        check.message += "\nThis node's replicas are unverified until another owner or a node of its site responds. They \
+             serve only buckets that need one replica. Updates of values from before the restart, such as INCR, also need \
+             the setting `allow_provisional_updates` (docs/troubleshooting.md).";
     }
     check
 }

@@ -261,6 +261,8 @@ bugs! {
     IgnoreCoveringClaim,
     /// sites: excuse an owner that is merely suspect
     ExcuseSuspectOwner,
+    /// sites: excuse an owner that has served alone since its restart
+    ExcuseProvisionalOwner,
     /// sites: check the thresholds of a transfer only for all owners together
     TransferIgnoresSites,
     /// sites: report a site's time without a member that has failed

@@ -14,7 +14,7 @@
 //! the others are *excused*. An owner is excused only if it serves nothing by itself, and has no write that the others lack:
 //!
 //! - No witness reaches it. A node that is merely suspect may be serving alone, having excused this one.
-//! - It reports that it does not count toward quorums.
+//! - It reports that it does not count toward quorums, and has no provisional replicas.
 //! - It is degraded, and reports that its site has its writes.
 //!
 //! A fallback comes first, because it keeps a second copy. A number, such as `w=2`, is never lowered.
@@ -52,7 +52,7 @@ pub struct SiteQuorum {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Outlook {
     Ready,
-    /// It depends on what the witnesses report about a suspect owner, which takes at most two seconds.
+    /// It depends on the witnesses of a suspect owner, or on the verification of a provisional one. Either takes up to two seconds.
     Undecided,
     /// The quorum needs a degraded owner.
     Slow,
@@ -302,7 +302,11 @@ impl SiteView<'_> {
         } else {
             cluster.peers.is_eligible_for(owner, partition, now)
         };
+        let may_be_provisional = || {
+            !link.is_local() && !cluster.site_reports.is_passive(owner) && !planted!(ExcuseProvisionalOwner)
+        };
         match () {
+            () if !is_eligible && may_be_provisional() => OwnerState::Suspect,
             () if !is_eligible => OwnerState::Excused,
             () if self.failed.contains(&owner) => OwnerState::Unusable,
             () if link.is_slow() => {

@@ -40,6 +40,16 @@ impl SiteReports {
         self.reports.get(&node).is_some_and(|report| report.is_dispensable)
     }
 
+    /// Returns `true` if the current run of `node` has reported that it has no provisional replicas.
+    pub fn is_passive(&self, node: NodeId) -> bool {
+        self.reports.get(&node).is_some_and(|report| report.is_passive)
+    }
+
+    /// Forgets what applied only to an earlier run of `node`.
+    pub fn on_restart(&mut self, node: NodeId) {
+        self.reports.entry(node).and_modify(|report| report.is_passive = false);
+    }
+
     /// Returns the Unix time in milliseconds until which this node's site has the writes of `site`, if that is known.
     pub fn received_until_ms(&self, site: &str) -> Option<u64> {
         self.received_until_ms.get(site).copied()

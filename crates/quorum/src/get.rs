@@ -5,7 +5,8 @@
 //! changes which replies arrive, but not the conditions for a response.
 //!
 //! A fallback has only the writes since it started to act for an owner. An empty result is therefore returned
-//! only if an owner has replied that the key has no versions.
+//! only if an owner has replied that the key has no versions. The versions of a recovering owner do not replace that reply,
+//! because they may have been deleted long ago.
 //!
 //! If an owner lacks a version that another replica returns, it has either not seen the version yet or has
 //! seen it superseded. The superseding version may no longer exist, because a tombstone and its context are
@@ -779,7 +780,10 @@ impl GetFsm {
 
     fn is_satisfied(&self) -> bool {
         let owners = self.count_owners(is_eligible);
-        let is_conclusive = owners > 0 || self.objects().any(|object| object.dots().len() > 0);
+        let has_versions = |(_, response): (_, &ReplicaResponse)| {
+            response.ineligible.is_none() && response.object.dots().len() > 0
+        };
+        let is_conclusive = owners > 0 || self.responses().any(has_versions);
         let counts = |participant: &Participant<ReplicaResponse>| {
             is_eligible(participant.response.as_ref()) || planted!(CountReserve) && participant.is_reserve()
         };

@@ -209,7 +209,12 @@ impl GlobalStep<'_> {
             self.for_each_shard(|cluster, shard| shard.on_data_loss(cluster));
         }
         if is_new {
+            self.cluster.site_reports.on_restart(from);
             self.send_heartbeat(from);
+            if !self.all_eligible() {
+                // The peer's requests wait until it knows whether it may do without this node.
+                self.broadcast_site_reports();
+            }
         }
         if acks_this_run {
             if self.cluster.rollback_detector.record_confirmation(from) {

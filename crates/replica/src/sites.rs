@@ -19,13 +19,17 @@ impl GlobalStep<'_> {
         let Some(own_site) = layout.site_of(local_id).filter(|_| layout.has_sites()) else { return };
         self.track_failures(own_site);
         let is_dispensable = self.is_dispensable(own_site);
-        let for_own_site = SiteReport { is_dispensable, ..SiteReport::default() };
+        let is_passive = !self.has_provisional_replicas();
+        let for_own_site = SiteReport { is_dispensable, is_passive, ..SiteReport::default() };
         let mut reports = BTreeMap::from([(own_site, for_own_site.clone())]);
         self.cluster.site_reports.record(&layout, local_id, for_own_site);
         for node in self.cluster.peers.connected() {
             let Some(site) = layout.site_of(node) else { continue };
-            let report =
-                reports.entry(site).or_insert_with(|| SiteReport { is_dispensable, ..self.report_for(site) });
+            let report = reports.entry(site).or_insert_with(|| SiteReport {
+                is_dispensable,
+                is_passive,
+                ..self.report_for(site)
+            });
             let cx = &mut self.shard.cx;
             let id = cx.next_request_id();
             cx.send(node, id, 0, PeerMessage::SiteReport(report.clone()));
@@ -91,7 +95,7 @@ impl GlobalStep<'_> {
                 .0
                 .checked_sub(now.monotonic.since(until).div_ceil(1_000)),
             covered: failures.filter(|(_, noticed_at)| until > **noticed_at).map(|(node, _)| *node).collect(),
-            is_dispensable: false,
+            ..SiteReport::default()
         }
     }
 

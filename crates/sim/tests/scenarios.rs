@@ -665,6 +665,33 @@ fn update_after_rollback_restores_deleted_data_only_if_allowed() {
 }
 
 #[test]
+fn empty_fallback_does_not_vouch_for_rolled_back_owner() {
+    let mut cluster = Scenario::crdts(4).with_quorums_of_one();
+    let (owners, others) = cluster.owners_and_others();
+    let (restored, fallback) = (owners[0], others[0]);
+    assert_written(&mut cluster, restored, "key", put_text("7"));
+    cluster.wait(3_000_000);
+    cluster.take_snapshot(restored);
+    assert_written(&mut cluster, restored, "key", WriteOp::Delete);
+    cluster.wait(SETTLE_US);
+    cluster.crash(owners[1]);
+    cluster.crash(owners[2]);
+    cluster.roll_back(restored);
+    cluster.start(restored);
+    cluster.wait(10_000_000);
+    assert!(cluster.stats(restored).expect("the node is running").partitions_recovering > 0);
+    for node in [restored, fallback] {
+        assert_eq!(cluster.read_values(node, "key", 1), None);
+        let increment = WriteOp::Commands(vec![INCREMENT]);
+        assert!(cluster.write_one(node, "key", increment).expect("a response").is_err());
+    }
+    cluster.start(owners[1]);
+    cluster.start(owners[2]);
+    cluster.wait(SETTLE_US);
+    assert_texts(&mut cluster, 0..4, "key", &[]);
+}
+
+#[test]
 fn update_after_rollback_does_not_apply_outdated_expiry() {
     let expire = |expiry| WriteOp::Commands(vec![Command::expire(expiry)]);
     for (is_allowed, expected) in [(false, &["old"][..]), (true, &["new", "old"])] {
