@@ -30,7 +30,16 @@ impl GlobalStep<'_> {
     pub(crate) fn on_peer_connected(&mut self, node: NodeId) {
         self.cluster.peers.set_connected(node, true, self.shard.cx.now.monotonic);
         self.cluster.gossip(&mut self.shard.cx, GossipInput::Connected(node));
+        self.greet(node);
+    }
+
+    /// Sends this node's state to a peer that has just connected, or has sent its first heartbeat. Either can come first.
+    fn greet(&mut self, node: NodeId) {
         self.send_heartbeat(node);
+        if !self.all_eligible() {
+            // The requests of this site wait until they know whether they may do without this node.
+            self.broadcast_site_reports();
+        }
     }
 
     /// Marks a peer as alive because it responded to a request, regardless of its previous member state.
@@ -210,11 +219,7 @@ impl GlobalStep<'_> {
         }
         if is_new {
             self.cluster.site_reports.on_restart(from);
-            self.send_heartbeat(from);
-            if !self.all_eligible() {
-                // The peer's requests wait until it knows whether it may do without this node.
-                self.broadcast_site_reports();
-            }
+            self.greet(from);
         }
         if acks_this_run {
             if self.cluster.rollback_detector.record_confirmation(from) {

@@ -33,8 +33,8 @@ pub struct Builder {
     pub(crate) settings: String,
     /// Additional environment variables of each node and command.
     pub(crate) environment: BTreeMap<String, String>,
-    /// The cores of each node that may not use all of them, as a list for `taskset`.
-    pub(crate) cores: BTreeMap<usize, String>,
+    /// The command that runs each node whose CPU time is limited.
+    pub(crate) launchers: BTreeMap<usize, [String; 3]>,
     zones: Vec<String>,
     layout: Option<String>,
     quic_ports: Vec<u16>,
@@ -64,7 +64,7 @@ impl Builder {
             engine: None,
             settings: String::new(),
             environment: BTreeMap::new(),
-            cores: BTreeMap::new(),
+            launchers: BTreeMap::new(),
             zones: Vec::new(),
             layout: None,
             quic_ports: Vec::new(),
@@ -102,7 +102,13 @@ impl Builder {
     /// Runs these nodes only on the cores with these numbers. Needs `taskset`.
     pub fn cores(mut self, nodes: Range<usize>, cores: &[usize]) -> Self {
         let list = cores.iter().map(usize::to_string).collect::<Vec<_>>().join(",");
-        self.cores.extend(nodes.map(|at| (at, list.clone())));
+        self.launchers.extend(nodes.map(|at| (at, ["taskset", "--cpu-list", &list].map(str::to_owned))));
+        self
+    }
+
+    /// Gives this node only the CPU time that other processes leave.
+    pub fn lowest_priority(mut self, at: usize) -> Self {
+        self.launchers.insert(at, ["nice", "-n", "19"].map(str::to_owned));
         self
     }
 

@@ -347,9 +347,9 @@ impl TestCluster {
         let worker_threads = 1 << ((at + node.starts) % 3);
         let is_configured = self.options.settings.contains("worker_threads");
         let mut command = Command::new(program);
-        if let Some(cores) = self.options.cores.get(&at) {
-            command = Command::new("taskset");
-            command.args(["--cpu-list", cores]).arg(program);
+        if let Some([launcher, arguments @ ..]) = self.options.launchers.get(&at) {
+            command = Command::new(launcher);
+            command.args(arguments).arg(program);
         }
         let child = command
             .args(["node", "--config", &text(&self.config(at))])

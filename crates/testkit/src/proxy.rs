@@ -39,6 +39,8 @@ type FaultMatrix = Mutex<Vec<Vec<Path>>>;
 struct Path {
     faults: PathFaults,
     link: Option<Link>,
+    /// Whether datagrams are dropped if they come from the port on which their sender listens.
+    has_stale_mapping: bool,
 }
 
 /// The properties of a [`Link`].
@@ -154,7 +156,9 @@ impl Proxy {
                 };
                 pump(&front, &stop, |source, bytes| {
                     let (forwarder, back) = pairs.entry(source).or_insert_with(|| connect(source));
-                    forwarder.forward(back, target, bytes);
+                    if !(connectors.contains(&source) && forwarder.path().has_stale_mapping) {
+                        forwarder.forward(back, target, bytes);
+                    }
                 });
             });
         }
@@ -179,6 +183,13 @@ impl Proxy {
             path.link = Some(link.clone());
         }
         link
+    }
+
+    /// Drops the connections that nodes dial from their listening ports, like a NAT router with wrong mappings for those.
+    pub fn break_nat_mappings(&self) {
+        for path in self.faults.lock().iter_mut().flatten() {
+            path.has_stale_mapping = true;
+        }
     }
 
     /// Removes all faults.
@@ -206,9 +217,13 @@ struct Forwarder {
 }
 
 impl Forwarder {
+    fn path(&self) -> Path {
+        self.faults.lock()[self.from][self.to].clone()
+    }
+
     fn forward(&self, socket: &Arc<UdpSocket>, to: SocketAddr, bytes: &[u8]) {
         self.sent_bytes.fetch_add(bytes.len() as u64, Ordering::Relaxed);
-        let Path { faults: path, link } = self.faults.lock()[self.from][self.to].clone();
+        let Path { faults: path, link, .. } = self.path();
         let mut rng = rand::rng();
         if path.is_blocked || rng.random_range(0..100) < path.loss {
             return;

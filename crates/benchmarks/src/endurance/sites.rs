@@ -76,7 +76,7 @@ const EVENTS: [(SiteEvent, &str, u32); 10] = [
 /// Returns the options of the cluster.
 ///
 /// Real sites share no machine, so each gets half of the cores. Otherwise, a site that is being rebuilt, and has no clients to
-/// protect, would take the CPU time that the other site's clients need.
+/// protect, would take the CPU time that the other site's clients need. The third site has no clients either, and gets what is left.
 pub(super) fn builder() -> anyhow::Result<Builder> {
     let cores = allowed_cores().context("cannot determine the cores that this process may use")?;
     ensure!(cores.len() >= 2, "two sites need at least two cores");
@@ -84,6 +84,7 @@ pub(super) fn builder() -> anyhow::Result<Builder> {
     Ok(TestCluster::builder(NODES[SOUTH].end)
         .cores(NODES[NORTH].clone(), north)
         .cores(NODES[SOUTH].clone(), south)
+        .lowest_priority(THIRD_SITE_NODE)
         .spare_nodes(1)
         .proxy()
         .layout(ZONE_LAYOUT.to_owned()))

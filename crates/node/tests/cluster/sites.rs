@@ -194,6 +194,17 @@ fn every_node_is_verified_under_one_name() -> anyhow::Result<()> {
 }
 
 #[test]
+fn nodes_reconnect_from_new_ports() -> anyhow::Result<()> {
+    supervise!();
+    let cluster = TestCluster::builder(3).proxy().start()?;
+    cluster.proxy().break_nat_mappings();
+    wait_for("a write reaches all nodes", || {
+        let reply = cluster.http(0).put("/types/lww/buckets/nat/keys/1?w=all", &[], b"value");
+        reply.is_ok_and(|reply| reply.status == 204)
+    })
+}
+
+#[test]
 fn status_and_metrics_describe_links() -> anyhow::Result<()> {
     supervise!();
     let cluster = TestCluster::builder(3).proxy().start()?;

@@ -1,9 +1,11 @@
 //! Tests for a node that reaches no other owner after a restart.
 
 use gramme_api::{ClientPut, PropertiesPatch, Response};
+use gramme_base::ClusterVersion;
 use gramme_object::Command;
 use gramme_quorum::{PutError, Quorum};
 use gramme_replica::PROVISIONAL_DELAY_US;
+use gramme_ring::{Member, PlanRequest, Site, plan};
 use gramme_step::{ClientRequestId, Input, StoredState};
 use gramme_wire::peer::{PeerMessage, ReplicaStatus};
 
@@ -73,6 +75,30 @@ fn restarted_node_serves_quorums_of_one_after_delay() {
     node.put(1, with_one_ack(client_put("x")));
     assert!(node.replies.is_empty(), "the write is not durable yet");
     assert!(matches!(finish_alone(&mut node), Response::Put(Ok(stored)) if stored.receipt.synced == 1));
+}
+
+/// The partner's requests wait for this report, so it must not be left to the next heartbeat.
+#[test]
+fn restarted_node_tells_its_partner_at_once_whether_it_serves_alone() {
+    let members = [(LOCAL_ID, "a"), (B, "a"), (C, "b")].map(|(id, site)| Member::new(id).with_site(site));
+    let sites = [Site::new("a", 2), Site::new("b", 1)];
+    let planned = plan(&PlanRequest::new(&members, 3, 3).with_sites(&sites)).expect("a plan");
+    let layout = planned.layout.with_cluster_version(ClusterVersion::SECOND);
+    let mut before = start_with_layout(layout.clone(), StoredState::default());
+    before.verify_startup();
+    for is_provisional in [false, true] {
+        let mut node = start_with_layout(layout.clone(), before.disk.clone());
+        if is_provisional {
+            node = after_delay(node);
+        }
+        node.receive_heartbeat(B, None, WALL_CLOCK_US + node.now);
+        node.step(Input::PeerUp(B));
+        let is_passive = node.sent.iter().rev().find_map(|(to, _, message)| match message {
+            PeerMessage::SiteReport(report) if *to == B => Some(report.is_passive),
+            _ => None,
+        });
+        assert_eq!(is_passive, Some(!is_provisional));
+    }
 }
 
 /// The node may have started from an old copy, whose users and values are outdated.

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::FutureExt;
-use gramme_api::{Access, ClientGet, ClientPut, ClientRequest, Response, Role};
+use gramme_api::{Access, ClientGet, ClientPut, ClientRequest, PlanChange, PlanCommand, Response, Role};
 use gramme_base::ClusterVersion;
 use gramme_config::bootstrap::{Identity, NodeSpec, bootstrap, create_node_dir, write_node_files};
 use gramme_config::config::Config;
@@ -440,6 +440,25 @@ async fn former_address_of_node_is_not_dialed() {
         assert!(cluster.net.trace()[earlier..].iter().all(|(_, _, to, _)| *to != address(3)));
         cluster.stop().await;
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn node_that_has_left_is_not_dialed() {
+    let directory = bootstrap_cluster();
+    let mut cluster = Cluster::start(directory.path(), 11).await;
+    let handle = cluster.nodes[&1].handle.clone();
+    let changes = vec![PlanChange::Replicas(2), PlanChange::Remove(cluster.id(3).await)];
+    let apply = PlanCommand::Apply { layout: handle.shared.peer_snapshot().layout.id(), changes };
+    let response = handle.request(ClientRequest::Plan(apply)).await;
+    assert!(matches!(response, Some(Response::Plan(Ok(_)))), "{response:?}");
+    let removed = cluster.nodes.remove(&3).expect("a node");
+    assert!(timeout(300 * SECOND, removed.task).await.is_ok(), "the removed node exits");
+    removed.endpoint.close_now();
+    sleep(30 * SECOND).await;
+    let earlier = cluster.net.trace().len();
+    sleep(60 * SECOND).await;
+    assert!(cluster.net.trace()[earlier..].iter().all(|(_, _, to, _)| *to != address(3)));
+    cluster.stop().await;
 }
 
 /// Checks that a removed node is still dialed if a seed responds to an attempt that started before the removal.
