@@ -23,6 +23,7 @@ use gramme_base::planted;
 use gramme_quorum::{Quorum, QuorumSets, ReplicaSet, SiteRequirement, ZoneRequirement};
 use gramme_ring::{NodeId, PartitionId};
 use gramme_step::Instant;
+use gramme_wire::peer::Heartbeat;
 
 use crate::{ClusterState, PartitionMap, Path, QuorumSpec};
 
@@ -303,7 +304,11 @@ impl SiteView<'_> {
             cluster.peers.is_eligible_for(owner, partition, now)
         };
         let may_be_provisional = || {
-            !link.is_local() && !cluster.site_reports.is_passive(owner) && !planted!(ExcuseProvisionalOwner)
+            let is_passive =
+                |heartbeat: &Heartbeat| cluster.site_reports.is_passive(owner, heartbeat.process);
+            !link.is_local()
+                && !cluster.peers.heartbeat(owner).is_some_and(is_passive)
+                && !planted!(ExcuseProvisionalOwner)
         };
         match () {
             () if !is_eligible && may_be_provisional() => OwnerState::Suspect,

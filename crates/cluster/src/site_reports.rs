@@ -21,6 +21,7 @@ const SITE_TIMES: RecordKind<Vec<(String, u64)>> = RecordKind::new("site-times")
 #[derive(Debug, Default)]
 pub struct SiteReports {
     reports: BTreeMap<NodeId, SiteReport>,
+    passive_processes: BTreeMap<NodeId, Option<u64>>,
     received_until_ms: BTreeMap<String, u64>,
     /// The time at which this node noticed the failure of each dispensable member of its site.
     pub failures: BTreeMap<NodeId, Instant>,
@@ -40,14 +41,15 @@ impl SiteReports {
         self.reports.get(&node).is_some_and(|report| report.is_dispensable)
     }
 
-    /// Returns `true` if the current run of `node` has reported that it has no provisional replicas.
-    pub fn is_passive(&self, node: NodeId) -> bool {
-        self.reports.get(&node).is_some_and(|report| report.is_passive)
+    /// Returns `true` if the given `process` of `node` has reported that it has no provisional replicas.
+    pub fn is_passive(&self, node: NodeId, process: u64) -> bool {
+        self.passive_processes.get(&node) == Some(&Some(process))
     }
 
-    /// Forgets what applied only to an earlier run of `node`.
-    pub fn on_restart(&mut self, node: NodeId) {
-        self.reports.entry(node).and_modify(|report| report.is_passive = false);
+    /// Records the part of a report that names its process, and is therefore valid before or after any heartbeat.
+    pub fn record_passive(&mut self, layout: &Layout, from: NodeId, process: Option<u64>) {
+        self.passive_processes.insert(from, process);
+        self.passive_processes.retain(|node, _| layout.is_member(*node));
     }
 
     /// Returns the Unix time in milliseconds until which this node's site has the writes of `site`, if that is known.

@@ -30,11 +30,6 @@ impl GlobalStep<'_> {
     pub(crate) fn on_peer_connected(&mut self, node: NodeId) {
         self.cluster.peers.set_connected(node, true, self.shard.cx.now.monotonic);
         self.cluster.gossip(&mut self.shard.cx, GossipInput::Connected(node));
-        self.greet(node);
-    }
-
-    /// Sends this node's state to a peer that has just connected, or has sent its first heartbeat. Either can come first.
-    fn greet(&mut self, node: NodeId) {
         self.send_heartbeat(node);
         if !self.all_eligible() {
             // The requests of this site wait until they know whether they may do without this node.
@@ -218,8 +213,7 @@ impl GlobalStep<'_> {
             self.for_each_shard(|cluster, shard| shard.on_data_loss(cluster));
         }
         if is_new {
-            self.cluster.site_reports.on_restart(from);
-            self.greet(from);
+            self.send_heartbeat(from);
         }
         if acks_this_run {
             if self.cluster.rollback_detector.record_confirmation(from) {

@@ -19,15 +19,15 @@ impl GlobalStep<'_> {
         let Some(own_site) = layout.site_of(local_id).filter(|_| layout.has_sites()) else { return };
         self.track_failures(own_site);
         let is_dispensable = self.is_dispensable(own_site);
-        let is_passive = !self.has_provisional_replicas();
-        let for_own_site = SiteReport { is_dispensable, is_passive, ..SiteReport::default() };
+        let passive_process = (!self.has_provisional_replicas()).then_some(self.shard.cx.process);
+        let for_own_site = SiteReport { is_dispensable, passive_process, ..SiteReport::default() };
         let mut reports = BTreeMap::from([(own_site, for_own_site.clone())]);
         self.cluster.site_reports.record(&layout, local_id, for_own_site);
         for node in self.cluster.peers.connected() {
             let Some(site) = layout.site_of(node) else { continue };
             let report = reports.entry(site).or_insert_with(|| SiteReport {
                 is_dispensable,
-                is_passive,
+                passive_process,
                 ..self.report_for(site)
             });
             let cx = &mut self.shard.cx;
@@ -38,6 +38,7 @@ impl GlobalStep<'_> {
 
     pub(crate) fn on_site_report(&mut self, from: NodeId, report: SiteReport) {
         let cluster = &mut *self.cluster;
+        cluster.site_reports.record_passive(cluster.map.layout(), from, report.passive_process);
         // The sender may not know yet that this node has lost what it was sent.
         if cluster.peers.current_heartbeat(from, &self.shard.cx).is_some() {
             cluster.site_reports.record(cluster.map.layout(), from, report);

@@ -959,7 +959,7 @@ fn site_encodings_match_golden() {
         delivered_until_ms: Some(7),
         covered: vec![NodeId(2)],
         is_dispensable: true,
-        is_passive: false,
+        passive_process: None,
     });
     let mut body = Vec::new();
     report.encode(&mut body);

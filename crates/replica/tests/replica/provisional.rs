@@ -5,9 +5,9 @@ use gramme_base::ClusterVersion;
 use gramme_object::Command;
 use gramme_quorum::{PutError, Quorum};
 use gramme_replica::PROVISIONAL_DELAY_US;
-use gramme_ring::{Member, PlanRequest, Site, plan};
-use gramme_step::{ClientRequestId, Input, StoredState};
-use gramme_wire::peer::{PeerMessage, ReplicaStatus};
+use gramme_ring::{Layout, Member, PlanRequest, Site, plan};
+use gramme_step::{ClientRequestId, Input, RequestId, StoredState};
+use gramme_wire::peer::{Heartbeat, PeerMessage, ReplicaStatus, SiteReport};
 
 use crate::harness::*;
 
@@ -77,13 +77,43 @@ fn restarted_node_serves_quorums_of_one_after_delay() {
     assert!(matches!(finish_alone(&mut node), Response::Put(Ok(stored)) if stored.receipt.synced == 1));
 }
 
-/// The partner's requests wait for this report, so it must not be left to the next heartbeat.
-#[test]
-fn restarted_node_tells_its_partner_at_once_whether_it_serves_alone() {
+/// Returns a layout in which the node and B are a site of two.
+fn sites_layout() -> Layout {
     let members = [(LOCAL_ID, "a"), (B, "a"), (C, "b")].map(|(id, site)| Member::new(id).with_site(site));
     let sites = [Site::new("a", 2), Site::new("b", 1)];
     let planned = plan(&PlanRequest::new(&members, 3, 3).with_sites(&sites)).expect("a plan");
-    let layout = planned.layout.with_cluster_version(ClusterVersion::SECOND);
+    planned.layout.with_cluster_version(ClusterVersion::SECOND)
+}
+
+/// A report can overtake the first heartbeat of its process, and one from an earlier process proves nothing.
+#[test]
+fn ineligible_partner_is_excused_only_if_its_process_serves_nothing() {
+    const PROCESS: u64 = 8;
+    for (passive_process, is_excused) in [(Some(PROCESS), true), (Some(PROCESS - 1), false), (None, false)] {
+        let mut node = start_with_layout(sites_layout(), StoredState::default());
+        node.verify_startup();
+        node.connect();
+        let message = PeerMessage::SiteReport(SiteReport { passive_process, ..SiteReport::default() });
+        node.step(Input::Message { from: B, id: RequestId(1), message });
+        let restarted =
+            Heartbeat { boot: PROCESS, process: PROCESS, is_quorum_eligible: false, ..default_heartbeat() };
+        node.heartbeat_from(B, restarted);
+        node.step(Input::Client {
+            request_id: ClientRequestId(1),
+            request: get_request_with_r(key(), Quorum::Majority),
+        });
+        assert_eq!(
+            matches!(node.replies[..], [(_, Response::Get(Ok(_)))]),
+            is_excused,
+            "{passive_process:?}"
+        );
+    }
+}
+
+/// The partner's requests wait for this report, so it must not be left to the next heartbeat.
+#[test]
+fn restarted_node_tells_its_partner_at_once_whether_it_serves_alone() {
+    let layout = sites_layout();
     let mut before = start_with_layout(layout.clone(), StoredState::default());
     before.verify_startup();
     for is_provisional in [false, true] {
@@ -94,7 +124,9 @@ fn restarted_node_tells_its_partner_at_once_whether_it_serves_alone() {
         node.receive_heartbeat(B, None, WALL_CLOCK_US + node.now);
         node.step(Input::PeerUp(B));
         let is_passive = node.sent.iter().rev().find_map(|(to, _, message)| match message {
-            PeerMessage::SiteReport(report) if *to == B => Some(report.is_passive),
+            PeerMessage::SiteReport(report) if *to == B => {
+                Some(report.passive_process == Some(node.replica.process()))
+            }
             _ => None,
         });
         assert_eq!(is_passive, Some(!is_provisional));

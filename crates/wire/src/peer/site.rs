@@ -14,7 +14,7 @@ messages! {
         pub covered: Vec<NodeId>,
         /// Whether the other members of the sender's site have all writes that the sender has acknowledged.
         pub is_dispensable: bool,
-        /// Whether the sender has no provisional replicas, so that one that is not quorum-eligible serves nothing.
-        pub is_passive: bool,
+        /// The sender's process if it has no provisional replicas, so that one that is not quorum-eligible serves nothing.
+        pub passive_process: Option<u64>,
     }
 }
