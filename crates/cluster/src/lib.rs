@@ -159,7 +159,7 @@ impl ClusterState {
         };
         self.map.layout().has_sites()
             && self.totals.unverified > 0
-            && self.rollback_detector.is_isolated_from(self.map.others(self.links.local_id))
+            && self.rollback_detector.has_provisional_delay_elapsed()
             && match bucket {
                 Some(bucket) => self.buckets.get(bucket_type, bucket).is_some_and(needs_one),
                 None => self.buckets.all_of_type(bucket_type).all(needs_one),

@@ -260,6 +260,11 @@ impl RollbackDetector {
         self.confirmed_in_time = Some(self.confirmed_by.clone());
     }
 
+    /// Returns `true` if each unverified replica is provisional, or has already been confirmed by one owner.
+    pub const fn has_provisional_delay_elapsed(&self) -> bool {
+        self.confirmed_in_time.is_some()
+    }
+
     /// Returns `true` if none of `others` has confirmed this run within [`PROVISIONAL_DELAY_US`].
     ///
     /// A later confirmation changes nothing, or the node would stop serving while it waits for the remaining owners.

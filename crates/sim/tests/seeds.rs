@@ -164,6 +164,8 @@ fn regression_seeds_of_sites_serve_alone() {
         8_200_984, 8_201_651,
         // A provisional node stopped serving when the first other owner returned.
         8_200_194,
+        // A provisional node could not list its keys, because a member that only votes had responded before the isolation.
+        8_500_772,
     ];
     for seed in found {
         let settings = Settings { only_phase: Some(Phase::Sites), ..Settings::from_seed(seed, 5_000) };
