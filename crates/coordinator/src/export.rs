@@ -10,7 +10,7 @@
 //! the response lists the missing owners.
 //!
 //! The leaves of the owners' Merkle trees can be requested first. Leaves that have not changed since the last
-//! backup need not be read.
+//! backup need not be read. The others can be read from the nearest owner alone, and checked against their digests.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -82,7 +82,10 @@ impl Coordinator {
             let error = if exists { GetError::Overloaded } else { GetError::Other };
             return local.cx.reply(request_id, error_response(kind, error));
         }
-        let owners: Vec<NodeId> = local.cluster.map.read_owners(partition).collect();
+        let mut owners: Vec<NodeId> = local.cluster.map.read_owners(partition).collect();
+        if sources == ExportSources::Nearest {
+            owners = nearest_owner(local, partition).into_iter().collect();
+        }
         let deadline = local.cx.deadline_after(timeout_ms);
         let export = PendingExport {
             request_id,
@@ -364,7 +367,7 @@ impl Round<ExportPart> {
     /// Returns `true` if an owner has not responded, unless it is degraded and the export can do without it.
     fn must_wait(&self, local: &ShardContext<'_>, sources: ExportSources, quorum: usize) -> bool {
         let has_enough = match sources {
-            ExportSources::All => false,
+            ExportSources::All | ExportSources::Nearest => false,
             ExportSources::Healthy => self.replies().len() >= quorum,
             ExportSources::Partial => !self.replies().is_empty(),
         };
@@ -373,7 +376,11 @@ impl Round<ExportPart> {
 
     /// Returns the owners that have failed, or an error if the export cannot do without them.
     fn missing_owners(&self, sources: ExportSources, quorum: usize) -> Result<Vec<NodeId>, QuorumNotMet> {
-        if self.replies().len() < if sources == ExportSources::Partial { 1 } else { quorum } {
+        let needed = match sources {
+            ExportSources::All | ExportSources::Healthy => quorum,
+            ExportSources::Partial | ExportSources::Nearest => 1,
+        };
+        if self.replies().len() < needed {
             let required = u8::try_from(quorum).unwrap_or(u8::MAX);
             let responded = self.replies().keys().copied().collect();
             return Err(QuorumNotMet::new(required, responded, self.failed().to_vec()));
@@ -436,6 +443,18 @@ impl Round<ExportPart> {
         }
         DraftPage { page, divergent, r }
     }
+}
+
+fn nearest_owner(local: &ShardContext<'_>, partition: PartitionId) -> Option<NodeId> {
+    let ShardContext { cx, cluster, store } = local;
+    cluster.map.read_owners(partition).min_by_key(|owner| {
+        let link = cluster.link(*owner);
+        let is_eligible = match link.is_local() {
+            true => store.check_eligible(partition).is_ok(),
+            false => cluster.peers.is_eligible_for(*owner, partition, cx.now.monotonic),
+        };
+        (!is_eligible, link.is_slow(), !link.is_at_local_site(), link.round_trip_us().unwrap_or(u64::MAX))
+    })
 }
 
 /// Returns `true` if merging the row with that of another owner may bring back a value.

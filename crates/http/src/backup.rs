@@ -160,7 +160,8 @@ pub(crate) async fn rows(handle: &Handle, parts: &Parts) -> Result<Response, Htt
     let first = hex_param(&parts.uri, "first")?;
     let last = hex_param(&parts.uri, "last")?;
     let partition = partition(&parts.uri)?;
-    let sources = sources(&parts.uri)?;
+    let sources =
+        if bool_param(&parts.uri, "nearest")? { ExportSources::Nearest } else { sources(&parts.uri)? };
     let after = &after;
     let timeout_ms = read_options.timeout_ms;
     let read = || async move {

@@ -614,6 +614,7 @@ paths:
         - { name: after, in: query, description: "The X-Gramme-Next-After header of the previous page, if that page ended among the keys with the first hash", schema: { type: string } }
         - { name: partial, in: query, description: Whether a response from one owner is sufficient instead of a quorum, schema: { type: boolean } }
         - { name: skip_degraded, in: query, description: Whether to respond without degraded owners if the others are sufficient. Implied by `partial`, schema: { type: boolean } }
+        - { name: nearest, in: query, description: Whether to read only the nearest owner. The caller must check the rows against their leaves' digests, schema: { type: boolean } }
       responses:
         "200": { description: Rows in the backup format, content: { application/octet-stream: *bytes } }
         default: { $ref: "#/components/responses/error" }

@@ -211,4 +211,6 @@ pub enum ExportSources {
     Healthy,
     /// The reachable owners that are not degraded, and at least one owner.
     Partial,
+    /// Only the nearest usable owner. The requester must check the rows against digests on which all owners agree.
+    Nearest,
 }

@@ -1,11 +1,13 @@
 //! Tests clusters whose layout has sites, and the links between their nodes.
 
+use std::time::Duration;
+
 use anyhow::ensure;
 use gramme_admin::health_check::CheckCode;
 use gramme_admin::ring_change::Change;
 use gramme_config::joining::token::JoinToken;
 use gramme_testkit::http::HttpClient;
-use gramme_testkit::proxy::PathFaults;
+use gramme_testkit::proxy::{LinkConditions, PathFaults};
 use gramme_testkit::redis::RawClient;
 use gramme_testkit::supervisor::log_directory;
 use gramme_testkit::{TestCluster, supervise, wait_for};
@@ -180,6 +182,27 @@ fn third_site_leaves_others_their_replicas() -> anyhow::Result<()> {
     let sites = dev.http(0).status()?.sites;
     let replicas = Vec::from_iter(sites.iter().map(|site| (site.layout.name.as_str(), site.layout.replicas)));
     ensure!(replicas == [("north", 2), ("south", 2), ("west", 1)], "{replicas:?}");
+    Ok(())
+}
+
+#[test]
+fn backup_copies_values_from_its_own_site() -> anyhow::Result<()> {
+    const VALUE_BYTES: usize = 200_000;
+    const KEYS: usize = 100;
+    supervise!();
+    let cluster = TestCluster::builder(4).proxy().layout(TWO_SITES.to_owned()).start()?;
+    let conditions = LinkConditions { latency: Duration::ZERO, loss: 0, bytes_per_second: None };
+    let link = cluster.proxy().add_link(2..4, 0..2, conditions);
+    for key in 0..KEYS {
+        let path = format!("/types/lww/buckets/large/keys/{key}?w=all");
+        cluster.http(0).put(&path, &[], &vec![b'x'; VALUE_BYTES])?.assert_status(204)?;
+    }
+    let before = link.carried_bytes();
+    let directory = tempfile::tempdir()?;
+    let output = cluster.run(&["backup", text(directory.path())?, "--create"])?;
+    ensure!(output.contains(&format!(" {KEYS} keys")), "{output}");
+    let crossed = (link.carried_bytes() - before) as usize;
+    ensure!(crossed < KEYS * VALUE_BYTES / 10, "{crossed} bytes came from the other site");
     Ok(())
 }
 

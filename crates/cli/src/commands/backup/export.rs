@@ -11,6 +11,7 @@ use gramme_config::exit::{UNHEALTHY, exit_error};
 use gramme_config::time::unix_time;
 use gramme_object::{BucketType, ConflictResolution, Key, Object, TimeBounds, VisibleObject};
 
+use super::leaf_rows;
 use super::lines::Line;
 use super::source::Source;
 use super::{history, properties};
@@ -71,10 +72,7 @@ fn export_cluster(args: &ExportArgs, printer: &mut Printer<'_>) -> anyhow::Resul
     let source = Source::start(&args.endpoint, true, MAX_HANDOFF_WAIT)?;
     let strict_keys = properties::strict_keys(&source.properties);
     for partition in 0..source.partitions {
-        if source.leaves(partition)?.is_empty() {
-            continue;
-        }
-        source.rows(partition, source.partition_hashes(partition), |row| {
+        leaf_rows::read(&source, partition, &source.leaves(partition)?, |row| {
             if printer.select(&row.key, &strict_keys)? {
                 printer.print(&row.key, &source.visible(&row.key, Object::decode(&row.object)?))?;
             }

@@ -10,13 +10,13 @@ pub(crate) mod export;
 mod history;
 pub(crate) mod import;
 mod indexes;
+mod leaf_rows;
 mod lines;
 mod properties;
 pub(crate) mod restore;
 mod source;
 mod users;
 
-use std::ops::RangeInclusive;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
@@ -169,20 +169,16 @@ fn copy_lane(
 
 /// Keeps the unchanged `leaves` of a partition, and reads each sequence of changed ones from the cluster.
 fn copy_leaves(source: &Source, lane: &mut Lane<'_>, partition: u32, leaves: &[Leaf]) -> anyhow::Result<()> {
-    let span = |leaves: &[Leaf]| -> Option<RangeInclusive<u64>> {
-        let [first, last] = [leaves.first()?, leaves.last()?].map(|leaf| source.leaf_hashes(partition, leaf));
-        Some(*first.start()..=*last.end())
-    };
-    let Some(all) = span(leaves) else { return Ok(()) };
+    let Some(all) = source.span(partition, leaves) else { return Ok(()) };
     lane.advance(all);
     let is_kept = |leaf: &Leaf| {
         let keep =
             |LeafDigest { count, sum }| lane.keep_leaf(source.leaf_hashes(partition, leaf), count, sum);
         leaf.digest.is_some_and(keep)
     };
-    let changed: Vec<_> = leaves.split(is_kept).filter_map(span).collect();
-    for hashes in changed {
-        source.rows(partition, hashes, |row| {
+    let changed: Vec<_> = leaves.split(is_kept).collect();
+    for leaves in changed {
+        leaf_rows::read(source, partition, leaves, |row| {
             let object = Object::decode(&row.object)?;
             let digest = row_digest(source, &row.key, &object);
             match values_only(&source.visible(&row.key, object)) {

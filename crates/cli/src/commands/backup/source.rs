@@ -190,30 +190,48 @@ impl Source {
         }
     }
 
-    /// Fetches the rows of a partition within `hashes`, and calls `on_row` for each in order.
+    /// Fetches the rows of a partition within `hashes` from all owners, and calls `on_row` for each in order.
     pub(super) fn rows(
         &self,
         partition: u32,
         hashes: RangeInclusive<u64>,
         mut on_row: impl FnMut(Row) -> anyhow::Result<()>,
     ) -> anyhow::Result<()> {
-        let (mut first, last) = hashes.into_inner();
-        let mut after = String::new();
-        while let Some(response) =
-            self.get_from_owners("objects", partition, &format!("&first={first:x}{after}&last={last:x}"))?
+        let mut next = Some(Cursor::new(hashes));
+        while let Some(cursor) = next
+            && let Some(response) = self.get_from_owners("objects", partition, &cursor.query())?
         {
-            let last_hash =
-                response.header(LAST_HASH_HEADER).and_then(|hash| u64::from_str_radix(hash, 16).ok());
-            let last_hash = last_hash.context("the response has no valid x-gramme-last-hash header")?;
-            self.bytes_read.fetch_add(response.body.len() as u64, Ordering::Relaxed);
-            Row::read_all(&response.body)?.into_iter().try_for_each(&mut on_row)?;
-            after = response.header(NEXT_AFTER_HEADER).map(|key| format!("&after={key}")).unwrap_or_default();
-            if last_hash >= last && after.is_empty() {
-                break;
-            }
-            first = last_hash + u64::from(after.is_empty());
+            let page = self.page_of(&response, &cursor)?;
+            page.rows.into_iter().try_for_each(&mut on_row)?;
+            next = page.next;
         }
         Ok(())
+    }
+
+    /// Fetches a page from the nearest owner alone, without waiting for one that is unavailable.
+    pub(super) fn nearest_page(&self, partition: u32, cursor: &Cursor) -> anyhow::Result<Page> {
+        let path = format!("{}{}&nearest=true", self.path_of("objects", partition), cursor.query());
+        self.page_of(&successful(self.client.send(&get_request(&path))?)?, cursor)
+    }
+
+    fn path_of(&self, resource: &str, partition: u32) -> String {
+        let Self { partitions: count, is_partial, .. } = *self;
+        format!(
+            "/admin/backup/{resource}?partition={partition:x}&partition_count={count:x}&partial={is_partial}"
+        )
+    }
+
+    fn page_of(&self, response: &HttpResponse, cursor: &Cursor) -> anyhow::Result<Page> {
+        let last_hash = response.header(LAST_HASH_HEADER).and_then(|hash| u64::from_str_radix(hash, 16).ok());
+        let last_hash = last_hash.context("the response has no valid x-gramme-last-hash header")?;
+        self.bytes_read.fetch_add(response.body.len() as u64, Ordering::Relaxed);
+        let after = response.header(NEXT_AFTER_HEADER).map(str::to_owned);
+        let next = (last_hash < cursor.last || after.is_some()).then(|| Cursor {
+            first: last_hash + u64::from(after.is_none()),
+            after,
+            last: cursor.last,
+        });
+        Ok(Page { rows: Row::read_all(&response.body)?, next })
     }
 
     const fn partition_id(&self, partition: u32) -> PartitionId {
@@ -225,10 +243,10 @@ impl Source {
         PartitionId::from_hash(KeyHash(hash), self.partition_id(0).depth).prefix
     }
 
-    /// Returns the key hashes of a partition.
-    pub(super) fn partition_hashes(&self, partition: u32) -> RangeInclusive<u64> {
-        let (first, last) = self.partition_id(partition).range();
-        first..=last
+    /// Returns the key hashes from the first of `leaves` to the last, or `None` if there are none.
+    pub(super) fn span(&self, partition: u32, leaves: &[Leaf]) -> Option<RangeInclusive<u64>> {
+        let [first, last] = [leaves.first()?, leaves.last()?].map(|leaf| self.leaf_hashes(partition, leaf));
+        Some(*first.start()..=*last.end())
     }
 
     /// Returns the key hashes of a Merkle leaf.
@@ -247,9 +265,7 @@ impl Source {
         query: &str,
     ) -> anyhow::Result<Option<HttpResponse>> {
         let Self { partitions: count, is_partial, .. } = *self;
-        let path = format!(
-            "/admin/backup/{resource}?partition={partition:x}&partition_count={count:x}{query}&partial={is_partial}"
-        );
+        let path = self.path_of(resource, partition) + query;
         let mut wait = Wait::new(self.patience);
         // A degraded owner that is already a gap must not delay every page. If another one is skipped, the retry waits for it.
         let mut skips_degraded = !self.gaps.lock().missing_nodes.is_empty();
@@ -303,6 +319,31 @@ impl Source {
     pub(super) fn is_split(&self) -> bool {
         self.client.status().is_ok_and(|status| status.partitions != self.partitions)
     }
+}
+
+/// The rows of a hash range that remain to be read.
+pub(super) struct Cursor {
+    pub(super) first: u64,
+    /// The encoded key that was read last, if further keys may have the hash `first`.
+    after: Option<String>,
+    last: u64,
+}
+
+impl Cursor {
+    pub(super) const fn new(hashes: RangeInclusive<u64>) -> Self {
+        Self { first: *hashes.start(), after: None, last: *hashes.end() }
+    }
+
+    fn query(&self) -> String {
+        let after = self.after.as_ref().map(|key| format!("&after={key}")).unwrap_or_default();
+        format!("&first={:x}{after}&last={:x}", self.first, self.last)
+    }
+}
+
+pub(super) struct Page {
+    pub(super) rows: Vec<Row>,
+    /// `None` if the page ends the range.
+    pub(super) next: Option<Cursor>,
 }
 
 /// The timeout of requests to a partition's owners. If it were fixed, a narrow link could carry only late replies.
