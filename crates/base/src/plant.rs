@@ -263,6 +263,10 @@ bugs! {
     ExcuseSuspectOwner,
     /// sites: excuse an owner that has served alone since its restart
     ExcuseProvisionalOwner,
+    /// sites: fill a new owner from any site
+    CopyFromAnySite,
+    /// sites: recover a lost disk from any site
+    RecoverFromAnySite,
     /// sites: check the thresholds of a transfer only for all owners together
     TransferIgnoresSites,
     /// sites: report a site's time without a member that has failed

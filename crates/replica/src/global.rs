@@ -556,6 +556,9 @@ impl GlobalStep<'_> {
                 shared.extend(local.shared_with(from));
             }
             ineligible.extend(local.ineligible_shared_with(from));
+            if cluster.map.layout().has_sites() && cluster.link(from).is_at_local_site() {
+                ineligible.extend(shard.anti_entropy.awaiting_copy(&shard.cx));
+            }
         });
         shared.retain(|(partition, _)| is_within(*partition, request.shard_range));
         let seen = self.seen_sets_for(from, &request.seen_set_partitions);

@@ -166,6 +166,8 @@ fn regression_seeds_of_sites_serve_alone() {
         8_200_194,
         // A provisional node could not list its keys, because a member that only votes had responded before the isolation.
         8_500_772,
+        // A new owner copied all data from every node with which it had begun an exchange before it knew the layout.
+        8_500_745,
     ];
     for seed in found {
         let settings = Settings { only_phase: Some(Phase::Sites), ..Settings::from_seed(seed, 5_000) };

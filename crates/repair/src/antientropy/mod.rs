@@ -59,7 +59,7 @@ use full_sync::FullSync;
 use hot_leaves::ordinary_leaf_keys;
 use lag::LagTracker;
 use leaf::{LeafComparison, compared_key};
-use order::enqueue_differing;
+use order::{enqueue_differing, has_better_source, take_postponed};
 use partitions::PartitionTable;
 use pause::{NOTICE_INTERVAL_US, Pause, pause_limit_us, send_notice};
 use peer::{DigestKind, Exchange, PeerSchedule};
@@ -110,6 +110,11 @@ impl AntiEntropy {
     /// Returns the recovering partitions, with details of the data that they may have lost.
     pub fn recovering_partitions(&self, local: &ShardContext<'_>) -> Vec<RecoveringPartition> {
         self.recovery.recovering_partitions(local)
+    }
+
+    /// Returns this shard's partitions of which the node, as a new owner, has yet to receive its first copy.
+    pub fn awaiting_copy(&self, cx: &StepContext) -> impl Iterator<Item = PartitionId> {
+        self.transfers.awaiting_copy().filter(|partition| cx.contains(*partition))
     }
 
     /// Returns the progress of the exchange with `peer`, if one is running.
@@ -387,9 +392,11 @@ impl AntiEntropy {
         // A new owner has little data yet, so a full sync from it is not useful.
         let shared = all.filter(|id| layout.is_any_owner(*id, peer) && !is_new_owner(layout, *id, peer));
         let all: BTreeSet<PartitionId> = shared.chain(self.transfers.pending_from(local, peer)).collect();
+        let all = all
+            .into_iter()
+            .filter(|id| !has_better_source(local, peer, *id, &self.recovery, &self.transfers));
         let last = self.peers.get(&peer).and_then(|peer| peer.full_sync_cursor);
-        let (before, after): (Vec<_>, Vec<_>) =
-            all.into_iter().partition(|id| last.is_some_and(|last| *id <= last));
+        let (before, after): (Vec<_>, Vec<_>) = all.partition(|id| last.is_some_and(|last| *id <= last));
         after.into_iter().chain(before).take(MAX_FULL_SYNCS_PER_EXCHANGE).collect()
     }
 
@@ -425,9 +432,10 @@ impl AntiEntropy {
         // A partition that is synced from a former owner is no longer among the shared partitions.
         let layout = local.cluster.map.layout();
         differing.extend(partitions.full_syncs().filter(|partition| !layout.is_any_owner(*partition, from)));
+        let postponed = take_postponed(&mut differing, local, from, reply, &self.recovery, &self.transfers);
         for seen in &reply.seen {
             // With an outdated layout, this node could finish its recovery without a sync from a new owner.
-            if local.observe_epoch(from, seen.partition, seen.epoch) {
+            if local.observe_epoch(from, seen.partition, seen.epoch) || postponed.contains(&seen.partition) {
                 continue;
             }
             partitions.on_seen(seen, reply, differing.contains(&seen.partition));
@@ -443,8 +451,10 @@ impl AntiEntropy {
         if !partitions.queue().is_empty() {
             local.cx.charge(Job::AntiEntropy, Cost::of_bytes(bytes));
         }
+        // A recovering replica may have writes that the peer lacks.
+        exchange.has_unrepaired |=
+            has_skipped || !postponed.is_empty() && local.store.counts().recovering > 0;
         if has_skipped {
-            exchange.has_unrepaired = true;
             peer.mark_stale(local.cx.now.monotonic);
         }
         peer.full_sync_cursor = last.or(peer.full_sync_cursor);
@@ -545,8 +555,11 @@ impl AntiEntropy {
         exchange.start_pages(local, peer, &balance);
         if exchange.needs_leaves() && balance.has_tokens() {
             let active = self.active_partitions_except(local.cluster, peer);
-            if let Some(exchange) = self.exchange_with(peer) {
-                exchange.request_leaves(local, peer, &active);
+            let Self { peers, recovery, transfers, .. } = self;
+            if let Some(exchange) = peers.get_mut(&peer).and_then(|peer| peer.exchange.as_mut()) {
+                exchange.request_leaves(local, peer, |local, id| {
+                    active.contains(&id) || has_better_source(local, peer, id, recovery, transfers)
+                });
             }
         }
     }

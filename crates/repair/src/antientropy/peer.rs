@@ -3,7 +3,7 @@
 //! An exchange that repaired something is soon followed by another. After an exchange without repairs, the
 //! interval doubles up to a limit, because frequent comparisons are wasteful when the replicas agree.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 
 use gramme_base::{Backoff, TokenBucket, debug_panic};
 use gramme_ring::{NodeId, PartitionId};
@@ -359,8 +359,8 @@ impl Exchange {
             .filter(|partition| self.partitions.purpose(*partition).is_awaited())
     }
 
-    /// Requests the Merkle leaves of the next partitions. Leaves an awaited partition to the next exchange if it is in
-    /// `active`, because its rows would be received twice.
+    /// Requests the Merkle leaves of the next partitions. Leaves an awaited partition to the next exchange if it
+    /// `comes_from_other` peers, because its rows would be received twice.
     ///
     /// A partition that one peer has sent still needs a full sync from the others, which can succeed only in an exchange
     /// that starts afterwards. An exchange therefore copies only a limited amount, and skips the partitions that were
@@ -369,7 +369,7 @@ impl Exchange {
         &mut self,
         local: &mut ShardContext<'_>,
         peer: NodeId,
-        active: &BTreeSet<PartitionId>,
+        comes_from_other: impl Fn(&ShardContext<'_>, PartitionId) -> bool,
     ) {
         let mut requested = Vec::new();
         while requested.len() < MAX_PARTITIONS_PER_REQUEST
@@ -378,9 +378,9 @@ impl Exchange {
             let purpose = self.partitions.purpose(partition);
             let is_redundant = match purpose {
                 Purpose::Routine => false,
-                Purpose::CatchUp => active.contains(&partition),
+                Purpose::CatchUp => comes_from_other(local, partition),
                 Purpose::Copy { peer_keys } => {
-                    active.contains(&partition) || is_almost_complete(local, partition, peer_keys)
+                    comes_from_other(local, partition) || is_almost_complete(local, partition, peer_keys)
                 }
             };
             if purpose.is_awaited() && self.received_bytes >= MAX_RECEIVED_BYTES {

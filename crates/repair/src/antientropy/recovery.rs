@@ -62,6 +62,11 @@ impl RecoveryProgress {
         })
     }
 
+    /// Returns `true` if `partition` has had any full sync from `peer`.
+    pub(super) fn has_copied(&self, partition: PartitionId, peer: NodeId) -> bool {
+        self.synced_at.contains_key(&(partition, peer))
+    }
+
     /// Returns each recovering partition with the nodes that may still have its missing data.
     pub(super) fn recovering_partitions(&self, local: &ShardContext<'_>) -> Vec<RecoveringPartition> {
         let ShardContext { cx, cluster, store } = local;

@@ -3,8 +3,8 @@
 //!
 //! Both use ordinary anti-entropy exchanges, so data that is already present is not resent and an aborted
 //! transfer resumes. The only difference is that the initiator is fixed. Between an old and a new owner, the
-//! new owner initiates, because otherwise both would send everything. It first syncs from a single old owner.
-//! A former owner only sends data and receives none.
+//! new owner initiates, because otherwise both would send everything. It first syncs from a single node, at its
+//! own site if possible. A former owner only sends data and receives none.
 
 use std::collections::BTreeMap;
 
@@ -119,7 +119,12 @@ impl PartitionTransfers {
     ///
     /// After a read error the node is retried, and is abandoned only if the errors persist for
     /// `DRAIN_TTL_US`.
-    fn is_available(&self, local: &ShardContext<'_>, node: NodeId, partition: PartitionId) -> bool {
+    pub(super) fn is_available(
+        &self,
+        local: &ShardContext<'_>,
+        node: NodeId,
+        partition: PartitionId,
+    ) -> bool {
         let now = local.cx.now.monotonic;
         let is_abandoned =
             self.read_errors.get(&(node, partition)).is_some_and(|since| *since + DRAIN_TTL_US <= now);
@@ -136,6 +141,21 @@ impl PartitionTransfers {
         let is_last = || !local.cluster.map.read_owners(partition).any(is_other);
         let is_eligible = local.cluster.peers.is_eligible_for(node, partition, local.cx.now.monotonic);
         self.is_available(local, node, partition) || is_eligible && is_last()
+    }
+
+    /// Returns `true` if this node is a new owner of `partition`, and takes its first copy from another node than `peer`.
+    pub(super) fn copies_from_other(
+        &self,
+        local: &ShardContext<'_>,
+        peer: NodeId,
+        partition: PartitionId,
+    ) -> bool {
+        let source = self.inbound.first_source(partition, |node| self.is_source(local, node, partition));
+        source.is_some_and(|source| source != peer)
+    }
+
+    pub(super) fn awaiting_copy(&self) -> impl Iterator<Item = PartitionId> {
+        self.inbound.awaiting_copy()
     }
 
     pub(super) fn on_data_loss(&mut self) {

@@ -21,6 +21,10 @@ struct InboundTransfer {
     required_sources: Vec<RequiredSources>,
     /// The old owners whose data this node has completely and durably received.
     received_from: BTreeSet<NodeId>,
+    /// The nodes at this node's site that can supply the first copy: its old owners, or else its first new owner.
+    nearby: Vec<NodeId>,
+    /// Whether this node has a copy of the partition, so that further sources send only what differs.
+    has_copy: bool,
 }
 
 /// The number of old owners that intersects every write quorum of a group of them.
@@ -47,17 +51,28 @@ impl RequiredSources {
 }
 
 impl InboundTransfer {
-    /// Returns the old owner that a new owner without any data should sync from first.
+    /// Returns the node that a new owner without any data should sync from first.
     fn preferred_source(
         &self,
         partition: PartitionId,
         is_available: impl Fn(NodeId) -> bool,
     ) -> Option<NodeId> {
-        let available: Vec<NodeId> = self.from.iter().copied().filter(|node| is_available(*node)).collect();
+        let candidates =
+            if self.nearby.iter().any(|node| is_available(*node)) { &self.nearby } else { &self.from };
+        let available: Vec<NodeId> = candidates.iter().copied().filter(|node| is_available(*node)).collect();
         let outgoing = available.iter().copied().find(|node| !self.to.contains(node));
         let other = || available.get(partition.prefix as usize % available.len().max(1)).copied();
         outgoing.or_else(other)
     }
+}
+
+fn nearby_sources(layout: &Layout, local_id: NodeId, from: &[NodeId], to: &[NodeId]) -> Vec<NodeId> {
+    let is_at_site = |node: &NodeId| {
+        layout.has_sites() && layout.site_of(*node) == layout.site_of(local_id) && !planted!(CopyFromAnySite)
+    };
+    let old_owners: Vec<NodeId> = from.iter().copied().filter(is_at_site).collect();
+    let first_new_owner = to.iter().copied().find(is_at_site).filter(|node| *node != local_id);
+    if old_owners.is_empty() { first_new_owner.into_iter().collect() } else { old_owners }
 }
 
 /// The progress of all partition transfers to this node.
@@ -85,6 +100,8 @@ impl InboundTransfers {
                     to: to.clone(),
                     required_sources: RequiredSources::of_transfer(layout, assignment),
                     received_from: BTreeSet::new(),
+                    nearby: nearby_sources(layout, local_id, from, to),
+                    has_copy: from.contains(&local_id),
                 };
                 self.by_partition.insert(partition, same.unwrap_or_else(new));
             }
@@ -95,28 +112,29 @@ impl InboundTransfers {
     pub fn on_data_loss(&mut self) {
         for transfer in self.by_partition.values_mut() {
             transfer.received_from.clear();
+            transfer.has_copy = self.local_id.is_some_and(|local_id| transfer.from.contains(&local_id));
         }
     }
 
-    /// Returns the partitions being transferred to this node whose data it should now copy from the old owner
-    /// `peer`.
+    /// Returns the partitions being transferred to this node whose data it should now copy from `peer`.
     ///
-    /// A node with no data for a partition syncs from a single old owner first, because otherwise every old
-    /// owner would send everything. It prefers an owner that is losing the partition, if `is_available`
-    /// reports that owner as reachable and quorum-eligible.
+    /// A node with no data for a partition syncs from a single node first, because otherwise every old owner would send
+    /// everything. Among those that `is_available` reports as reachable and quorum-eligible, it prefers its own site, and then
+    /// an owner that is losing the partition. Only the first owner at a new site fetches from another site.
     pub fn pending_from(
         &self,
         peer: NodeId,
         is_available: impl Fn(NodeId, PartitionId) -> bool,
     ) -> Vec<PartitionId> {
-        let wants = |(partition, transfer): &(&PartitionId, &InboundTransfer)| {
-            let is_source = Some(peer) != self.local_id
-                && transfer.from.contains(&peer)
-                && !transfer.received_from.contains(&peer);
-            let has_some = !transfer.received_from.is_empty()
-                || self.local_id.is_some_and(|local_id| transfer.from.contains(&local_id));
-            let is_available = |node| is_available(node, **partition);
-            is_source && (has_some || transfer.preferred_source(**partition, is_available) == Some(peer))
+        let wants = |(partition, transfer): &(&PartitionId, &InboundTransfer)| match transfer.has_copy {
+            true => {
+                Some(peer) != self.local_id
+                    && transfer.from.contains(&peer)
+                    && !transfer.received_from.contains(&peer)
+            }
+            false => {
+                transfer.preferred_source(**partition, |node| is_available(node, **partition)) == Some(peer)
+            }
         };
         self.by_partition.iter().filter(wants).map(|(partition, _)| *partition).collect()
     }
@@ -127,24 +145,43 @@ impl InboundTransfers {
         self.by_partition.get(&partition).is_some_and(|transfer| transfer.received_from.contains(&peer))
     }
 
+    /// Returns the node that should supply the first copy of `partition`, or `None` if none is needed or available.
+    pub fn first_source(
+        &self,
+        partition: PartitionId,
+        is_available: impl Fn(NodeId) -> bool,
+    ) -> Option<NodeId> {
+        self.by_partition
+            .get(&partition)
+            .filter(|transfer| !transfer.has_copy)?
+            .preferred_source(partition, is_available)
+    }
+
+    /// Returns the partitions of which this node has yet to receive its first copy.
+    pub fn awaiting_copy(&self) -> impl Iterator<Item = PartitionId> {
+        self.by_partition.iter().filter(|(_, transfer)| !transfer.has_copy).map(|(partition, _)| *partition)
+    }
+
     /// Returns `true` if no partition is being transferred to this node.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.by_partition.is_empty()
     }
 
-    /// Records that this node has received all of an old owner's data for a partition, provided that owner
-    /// had already stored the transfer's layout.
+    /// Records that this node has received all of `peer`'s data for a partition, provided that `peer` had already stored the
+    /// transfer's layout. Only old owners count toward the thresholds.
     ///
     /// `fenced` is the layout that the peer had durably stored before the sync started. If it predates the
     /// transfer's epoch, the sync is ignored, because the peer may have accepted writes that the sync missed.
     pub fn on_received(&mut self, partition: PartitionId, peer: NodeId, fenced: LayoutId) {
-        if let Some(transfer) = self.by_partition.get_mut(&partition)
-            && transfer.from.contains(&peer)
-            && fenced >= transfer.epoch
-        {
-            transfer.received_from.insert(peer);
-        }
+        let Some(transfer) =
+            self.by_partition.get_mut(&partition).filter(|transfer| fenced >= transfer.epoch)
+        else {
+            return;
+        };
+        let is_old_owner = transfer.from.contains(&peer);
+        transfer.has_copy |= is_old_owner || transfer.nearby.contains(&peer);
+        transfer.received_from.extend(is_old_owner.then_some(peer));
     }
 
     /// Returns the partitions whose transfer to this node is complete.

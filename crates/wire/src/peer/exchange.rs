@@ -27,7 +27,7 @@ messages! {
         /// in `seen` that the replica no longer owns.
         pub roots: Vec<(PartitionId, RangeDigest)>,
         /// The partitions owned by both nodes, across the whole ring, whose replicas on the replying node may
-        /// not count toward quorums.
+        /// not count toward quorums. Within a site, also those that it has yet to copy as a new owner.
         pub ineligible: Vec<PartitionId>,
         /// The replica's seen-sets for the requested partitions, as of the Merkle root comparison. All of
         /// them are synced to disk.

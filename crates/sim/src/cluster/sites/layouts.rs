@@ -60,8 +60,10 @@ impl SitesCheck {
         let Some(extra) = self.extra_site.clone() else { return Ok(()) };
         let mut sites = self.stated_sites();
         sites.push(extra.site.clone());
+        self.store_large_values()?;
         self.apply(extra.members().map(PlanChange::Add).chain([PlanChange::Sites(sites)]).collect())?;
         self.await_transfers()?;
+        self.check_copies_sent_to(&extra, 1)?;
 
         let removals = extra.nodes.iter().map(|node| PlanChange::Remove(id_of(*node)));
         let changes = removals.chain([PlanChange::Sites(self.stated_sites())]).collect();

@@ -5,6 +5,7 @@
 //! layout and convert it, and some add a site and remove it again. In the last episode, a whole site restarts.
 //! `workload.rs` sends the requests and checks their results.
 
+mod copies;
 mod layouts;
 mod workload;
 
@@ -155,6 +156,7 @@ impl SitesCheck {
         self.add_and_remove_site()?;
         let disturbances = self.random_restart();
         self.run_episode(disturbances)?;
+        self.check_recovery_stays_at_site()?;
         self.check_totals()
     }
 
