@@ -251,7 +251,7 @@ impl SitesCheck {
                 self.cluster.nodes[node].disk.lose();
             }
             Disturbance::Fault(SiteFault::Restart { site, stays_down }) => {
-                self.restart_site(site, stays_down)
+                self.restart_site(site, stays_down);
             }
             Disturbance::Fault(SiteFault::SlowDisk(node)) => {
                 let fault = [Fault::SlowSyncs, Fault::HungReads][self.rng.random_range(0..2)];
