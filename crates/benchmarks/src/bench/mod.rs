@@ -10,6 +10,7 @@ mod failover;
 mod grpc;
 mod indexes;
 mod instructions;
+mod link;
 mod load;
 mod memory;
 mod mixed;
@@ -60,6 +61,8 @@ enum BenchCommand {
     Admission,
     /// Measure the repair after an outage, the recovery of a lost disk, adding a node, and a restart
     Movement(movement::Options),
+    /// Measure the bytes per command between two sites, beside Valkey's replication (default: one worker per node)
+    Link(link::Options),
     /// Measure the startup time and idle CPU usage of large clusters on this machine
     Nodes {
         /// Cluster sizes to measure, in sequence
@@ -140,6 +143,7 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
         Some(BenchCommand::Path { test_build }) => instructions::run(*test_build),
         Some(BenchCommand::Admission) => admission::run(&gramme()?),
         Some(BenchCommand::Movement(options)) => movement::run(&gramme()?, options),
+        Some(BenchCommand::Link(options)) => link::run(&gramme()?, options),
         Some(BenchCommand::Nodes { nodes }) => nodes::run(&gramme()?, nodes),
         Some(BenchCommand::Indexes(options)) => indexes::cost::run(&gramme()?, options),
         Some(BenchCommand::IndexesSqlite(options)) => indexes::differential::run(&gramme()?, options),
