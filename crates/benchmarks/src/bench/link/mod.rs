@@ -12,6 +12,7 @@ use anyhow::{Context, anyhow, ensure};
 use gramme_testkit::proxy::{Link, LinkConditions};
 use gramme_testkit::redis::{RawClient, concurrently};
 use gramme_testkit::{TestCluster, wait_up_to};
+use rustix::process::Signal;
 use xtask::run::{markdown, text};
 
 use self::loads::{DELETES, KEYS, LOADS, Load};
@@ -92,10 +93,16 @@ struct Sites {
 impl Sites {
     fn start(gramme: &Path) -> anyhow::Result<Self> {
         let builder = TestCluster::builder(4).binary(gramme).plaintext().proxy().layout(LAYOUT.to_owned());
-        let cluster = builder.setting("worker_threads", WORKER_THREADS.get().unwrap_or(&1)).start()?;
+        let mut cluster = builder.setting("worker_threads", WORKER_THREADS.get().unwrap_or(&1)).start()?;
         let conditions = LinkConditions { latency: LATENCY, loss: 0, bytes_per_second: None };
         let links =
             [(0..2, 2..4), (2..4, 0..2)].map(|(from, to)| cluster.proxy().add_link(from, to, conditions));
+        // The earlier connections have adapted to the round trip and the packet size of the loopback interface.
+        for at in 2..4 {
+            cluster.stop(at, Signal::TERM)?;
+            cluster.restart(at)?;
+        }
+        cluster.admin(0, &["status", "--wait"])?;
         Ok(Self { cluster, links })
     }
 

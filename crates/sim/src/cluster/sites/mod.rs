@@ -3,7 +3,7 @@
 //! A new cluster with two or three sites runs through *episodes*. In each, a site may be isolated, and every site may have one
 //! fault of its own. The faults begin and end at different times, and last longer than every timeout. Some runs begin with a zone
 //! layout and convert it, and some add a site and remove it again. In the last episode, a whole site restarts.
-//! `workload.rs` sends the requests and checks their results.
+//! `workload.rs` sends the requests and checks their results, and `copies.rs` limits what filling a replica sends between sites.
 
 mod copies;
 mod layouts;
