@@ -1203,9 +1203,13 @@ fn is_provisional(local: &ShardContext<'_>, hashed_key: &HashedKey, put: &peer::
     };
     let sets = local.cluster.map.write_sets(hashed_key.partition, quorum.spec);
     let pending = sets.pending.map_or(0, |set| set.required);
-    pw.into_iter()
-        .chain([dw, sets.current.required, pending, sets.zones.required])
-        .all(|required| required <= 1)
+    // A site of two may not have decided yet whether it excuses its other owner.
+    let may_excuse = quorum.site().is_some()
+        && !quorum.is_foreign(local.cluster)
+        && matches!(put.options.w.or(properties.w), Quorum::Default | Quorum::Majority)
+        && local.cluster.map.local_replicas(local.cx.local_id()) == 2;
+    pw.into_iter().chain([dw, sets.zones.required]).all(|required| required <= 1)
+        && (may_excuse || sets.current.required.max(pending) <= 1)
 }
 
 /// Returns the options for the quorum read of the value that a put depends on.

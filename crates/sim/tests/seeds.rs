@@ -168,6 +168,8 @@ fn regression_seeds_of_sites_serve_alone() {
         8_500_772,
         // A new owner copied all data from every node with which it had begun an exchange before it knew the layout.
         8_500_745,
+        // A provisional node rejected a put while its returning witnesses had yet to report on its dead partner.
+        8_600_144,
     ];
     for seed in found {
         let settings = Settings { only_phase: Some(Phase::Sites), ..Settings::from_seed(seed, 5_000) };
