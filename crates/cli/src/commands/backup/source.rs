@@ -210,8 +210,10 @@ impl Source {
 
     /// Fetches a page from the nearest owner alone, without waiting for one that is unavailable.
     pub(super) fn nearest_page(&self, partition: u32, cursor: &Cursor) -> anyhow::Result<Page> {
-        let path = format!("{}{}&nearest=true", self.path_of("objects", partition), cursor.query());
-        self.page_of(&successful(self.client.send(&get_request(&path))?)?, cursor)
+        // The rate limit may delay or reject the request, which is no reason to read all owners.
+        let query = format!("{}&nearest=true&timeout={}", cursor.query(), REQUEST_TIMEOUT.as_millis());
+        let request = get_request(&(self.path_of("objects", partition) + &query));
+        self.page_of(&successful(with_retries(&self.client, Duration::ZERO, &request)?)?, cursor)
     }
 
     fn path_of(&self, resource: &str, partition: u32) -> String {
